@@ -22,6 +22,10 @@ const LIST: &str = "crates/client/api.txt";
 /// Every feature with public items, except `raw`, which may change at any time.
 const FEATURES: &str = "--features=backup,json,tls,rustls-0_23,dangerous";
 
+/// Defines the types that the client re-exports. The client's JSON has only their names.
+const TYPES_PACKAGE: &str = "stentor-proto";
+const TYPES: [&str; 2] = ["stentor_proto::kv::", "stentor_proto::Revision"];
+
 /// Format of rustdoc's JSON that the crate `public-api` reads. Update the crate when a new Rust has another one.
 const FORMAT: u64 = 57;
 
@@ -32,7 +36,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let (check, semver) = (args.flag("--check"), args.flag("--semver"));
     args.finish()?;
     let json = document(&machine::workspace_root(), "current-target")?;
-    let format = format_of(&json)?;
+    let format = format_of(&json[0])?;
     if format != FORMAT {
         println!(
             "SKIPPED: the API of {PACKAGE}: this Rust writes format {format} of rustdoc's JSON instead of {FORMAT}"
@@ -42,7 +46,10 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     if semver {
         return check_compatibility(&json);
     }
-    let (new, list) = (machine::capture(cargo::codegen().arg("api").arg(&json))?, machine::workspace_root().join(LIST));
+    let [client, types] = json.map(|json| machine::capture(cargo::codegen().arg("api").arg(json)));
+    let mut new = client?;
+    new.extend(types?.split_inclusive('\n').filter(|line| TYPES.iter().any(|path| line.contains(path))));
+    let list = machine::workspace_root().join(LIST);
     if !check {
         return std::fs::write(&list, new).with_context(|| format!("cannot write {LIST}"));
     }
@@ -56,7 +63,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 }
 
 /// Compares the API with that of the baseline. Incompatible changes need a new version of the client.
-fn check_compatibility(json: &Path) -> Result<()> {
+fn check_compatibility(json: &[PathBuf]) -> Result<()> {
     let metadata = cargo::metadata()?;
     let Some(baseline) = cargo::package(&metadata, PACKAGE)?["metadata"]["api"]["baseline"].as_str() else {
         println!("{PACKAGE} has no release yet that it must be compatible with");
@@ -67,12 +74,14 @@ fn check_compatibility(json: &Path) -> Result<()> {
         println!("SKIPPED: compatibility of {PACKAGE}: the history of this clone doesn't contain {baseline}");
         return Ok(());
     }
-    let old = document(&sources, "baseline-target")?;
-    let mut check = Command::new(semver_checks()?);
-    check.args(["semver-checks", "--baseline-rustdoc"]).arg(old).arg("--current-rustdoc").arg(json);
-    machine::run(&mut check).with_context(|| {
-        format!("the API of {PACKAGE} is incompatible with {baseline}: raise its version, or undo the change")
-    })
+    for (old, json) in document(&sources, "baseline-target")?.iter().zip(json) {
+        let mut check = Command::new(semver_checks()?);
+        check.args(["semver-checks", "--baseline-rustdoc"]).arg(old).arg("--current-rustdoc").arg(json);
+        machine::run(&mut check).with_context(|| {
+            format!("the API of {PACKAGE} is incompatible with {baseline}: raise its version, or undo the change")
+        })?;
+    }
+    Ok(())
 }
 
 /// Writes the files of a git revision to a directory. Returns false if there is no such revision.
@@ -114,16 +123,18 @@ fn api_dir() -> Result<PathBuf> {
     Ok(cargo::target_dir()?.join("api"))
 }
 
-/// Writes the documentation of the client as JSON, and returns its path. Each workspace needs its own `target`
-/// directory, or cargo would reuse the baseline's build for the current sources.
-fn document(workspace: &Path, target: &str) -> Result<PathBuf> {
+/// Writes the documentation of the client and of its types as JSON, and returns the paths. Each workspace needs its own
+/// `target` directory, or cargo would reuse the baseline's build for the current sources.
+fn document(workspace: &Path, target: &str) -> Result<[PathBuf; 2]> {
     let target = api_dir()?.join(target);
-    let mut rustdoc = cargo::cargo();
-    rustdoc.current_dir(workspace);
-    rustdoc.args(["rustdoc", "--locked", "--quiet", "--lib", "--package", PACKAGE, FEATURES, "--target-dir"]);
-    rustdoc.arg(&target).args(["--", "-Zunstable-options", "--output-format=json", "--cap-lints=allow"]);
-    machine::run(rustdoc.env("RUSTC_BOOTSTRAP", "1"))?;
-    Ok(target.join("doc/stentor_client.json"))
+    for package in [&[PACKAGE, FEATURES][..], &[TYPES_PACKAGE]] {
+        let mut rustdoc = cargo::cargo();
+        rustdoc.current_dir(workspace);
+        rustdoc.args(["rustdoc", "--locked", "--quiet", "--lib", "--package"]).args(package).arg("--target-dir");
+        rustdoc.arg(&target).args(["--", "-Zunstable-options", "--output-format=json", "--cap-lints=allow"]);
+        machine::run(rustdoc.env("RUSTC_BOOTSTRAP", "1"))?;
+    }
+    Ok([target.join("doc/stentor_client.json"), target.join("doc/stentor_proto.json")])
 }
 
 fn format_of(json: &Path) -> Result<u64> {

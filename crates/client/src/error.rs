@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use stentor_proto::kv::InvalidKeys;
 use stentor_proto::{EtcdError, Revision};
 
 use crate::endpoint::{Endpoint, InvalidEndpoint};
@@ -357,6 +358,13 @@ fn kind_of_code(code: i32) -> ErrorKind {
         14 => ErrorKind::Unavailable,
         16 => ErrorKind::Unauthenticated,
         _ => ErrorKind::Other,
+    }
+}
+
+#[doc(hidden)]
+impl From<InvalidKeys> for Error {
+    fn from(error: InvalidKeys) -> Error {
+        Error::with(ErrorKind::InvalidArgument, error.to_string())
     }
 }
 

@@ -12,6 +12,7 @@
 
 mod duration;
 mod error;
+pub mod kv;
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod log_entry;
@@ -27,7 +28,7 @@ pub mod snapshot;
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{Code, EtcdError};
 pub use position::LogPosition;
-pub use range::{KeyRange, RangeEnd};
+pub use range::{KeyInterval, KeyInterval as KeyRange, RangeEnd};
 pub use revision::Revision;
 pub use size::{ParseSizeError, parse_size};
 

@@ -4,12 +4,12 @@ use bytes::Bytes;
 
 /// A set of keys that a request can select: a single key, or an interval that may be unbounded.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct KeyRange {
+pub struct KeyInterval {
     start: Bytes,
     end: RangeEnd,
 }
 
-/// End of a [`KeyRange`].
+/// End of a [`KeyInterval`].
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum RangeEnd {
     /// The range contains only its start.
@@ -27,53 +27,53 @@ const OPEN: &[u8] = b"\0";
 /// Special value on the wire. As both `key` and `range_end`, it selects no key.
 const NOTHING: &[u8] = b"\x01";
 
-impl KeyRange {
+impl KeyInterval {
     /// Selects a single key.
-    pub fn key(key: impl Into<Bytes>) -> KeyRange {
-        KeyRange { start: key.into(), end: RangeEnd::Single }
+    pub fn key(key: impl Into<Bytes>) -> KeyInterval {
+        KeyInterval { start: key.into(), end: RangeEnd::Single }
     }
 
     /// Selects the keys from `start` (inclusive) to `end` (exclusive). Empty if `end` is not above `start`.
-    pub fn interval(start: impl Into<Bytes>, end: impl Into<Bytes>) -> KeyRange {
-        KeyRange { start: start.into(), end: RangeEnd::Before(end.into()) }
+    pub fn interval(start: impl Into<Bytes>, end: impl Into<Bytes>) -> KeyInterval {
+        KeyInterval { start: start.into(), end: RangeEnd::Before(end.into()) }
     }
 
     /// Selects every key at or above `start`.
-    pub fn from_key(start: impl Into<Bytes>) -> KeyRange {
-        KeyRange { start: start.into(), end: RangeEnd::Unbounded }
+    pub fn from_key(start: impl Into<Bytes>) -> KeyInterval {
+        KeyInterval { start: start.into(), end: RangeEnd::Unbounded }
     }
 
     /// Selects every key.
-    pub fn all() -> KeyRange {
-        KeyRange::from_key(OPEN)
+    pub fn all() -> KeyInterval {
+        KeyInterval::from_key(OPEN)
     }
 
     /// Selects every key that starts with `prefix`. Note that `/task/10.0.0.1` also matches `/task/10.0.0.10`.
     ///
     /// ```
-    /// use stentor_proto::KeyRange;
-    /// let tasks = KeyRange::prefix("/task/");
+    /// use stentor_proto::KeyInterval;
+    /// let tasks = KeyInterval::prefix("/task/");
     /// assert!(tasks.contains(b"/task/7"));
     /// assert!(!tasks.contains(b"/tasks"));
-    /// assert_eq!(KeyRange::prefix(""), KeyRange::all());
+    /// assert_eq!(KeyInterval::prefix(""), KeyInterval::all());
     /// ```
-    pub fn prefix(prefix: impl Into<Bytes>) -> KeyRange {
+    pub fn prefix(prefix: impl Into<Bytes>) -> KeyInterval {
         let prefix = prefix.into();
         if prefix.is_empty() {
-            return KeyRange::all();
+            return KeyInterval::all();
         }
         match prefix.iter().rposition(|&b| b != 0xff) {
-            None => KeyRange::from_key(prefix),
+            None => KeyInterval::from_key(prefix),
             Some(at) => {
                 let mut end = prefix[..=at].to_vec();
                 end[at] += 1;
-                KeyRange::interval(prefix, end)
+                KeyInterval::interval(prefix, end)
             }
         }
     }
 
     /// Converts the fields `key` and `range_end` of a request.
-    pub fn from_wire(key: Bytes, range_end: Bytes) -> KeyRange {
+    pub fn from_wire(key: Bytes, range_end: Bytes) -> KeyInterval {
         let end = if range_end.is_empty() {
             RangeEnd::Single
         } else if range_end == OPEN {
@@ -81,7 +81,7 @@ impl KeyRange {
         } else {
             RangeEnd::Before(range_end)
         };
-        KeyRange { start: key, end }
+        KeyInterval { start: key, end }
     }
 
     /// Returns the fields `key` and `range_end` for a request.
@@ -137,12 +137,12 @@ impl KeyRange {
     }
 
     /// Returns whether a key could be in both ranges.
-    pub fn overlaps(&self, other: &KeyRange) -> bool {
+    pub fn overlaps(&self, other: &KeyInterval) -> bool {
         !self.is_empty() && !other.is_empty() && !self.ends_before(&other.start) && !other.ends_before(&self.start)
     }
 }
 
-impl fmt::Debug for KeyRange {
+impl fmt::Debug for KeyInterval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let start = self.start.escape_ascii();
         match &self.end {
@@ -169,18 +169,18 @@ mod tests {
 
     #[test]
     fn prefix_ranges_follow_the_protocol() {
-        let end = |p: &'static [u8]| KeyRange::prefix(p).to_wire().1;
+        let end = |p: &'static [u8]| KeyInterval::prefix(p).to_wire().1;
         assert_eq!(end(b"a"), "b");
         assert_eq!(end(b"a\xff\xff"), "b");
         assert_eq!(end(b"\xff\xff"), "\0");
-        assert_eq!(KeyRange::prefix("").to_wire(), ("\0".into(), "\0".into()));
+        assert_eq!(KeyInterval::prefix("").to_wire(), ("\0".into(), "\0".into()));
     }
 
     #[test]
     fn empty_ranges_stay_empty_on_the_wire() {
         for (start, end) in [("b", ""), ("b", "\0"), ("", ""), ("\0", "\0"), ("b", "a"), ("b", "b")] {
-            let (key, range_end) = KeyRange::interval(start, end).to_wire();
-            let read = KeyRange::from_wire(key, range_end);
+            let (key, range_end) = KeyInterval::interval(start, end).to_wire();
+            let read = KeyInterval::from_wire(key, range_end);
             assert!(read.is_empty(), "{start:?} to {end:?} became {read:?}");
         }
     }
@@ -188,9 +188,9 @@ mod tests {
     #[test]
     fn ranges_overlap_if_they_share_a_key() {
         let keys: Vec<Bytes> = ["a", "a\0", "aa", "b", "c"].into_iter().map(Bytes::from).collect();
-        let mut ranges: Vec<KeyRange> = keys.iter().cloned().map(KeyRange::key).collect();
-        ranges.extend(keys.iter().cloned().map(KeyRange::from_key));
-        ranges.extend(keys.iter().flat_map(|a| keys.iter().map(|b| KeyRange::interval(a.clone(), b.clone()))));
+        let mut ranges: Vec<KeyInterval> = keys.iter().cloned().map(KeyInterval::key).collect();
+        ranges.extend(keys.iter().cloned().map(KeyInterval::from_key));
+        ranges.extend(keys.iter().flat_map(|a| keys.iter().map(|b| KeyInterval::interval(a.clone(), b.clone()))));
         for a in &ranges {
             for b in &ranges {
                 // Any two of these ranges that overlap have one of the keys in common.

@@ -1,6 +1,7 @@
 use std::path::PathBuf;
 
 use stentor_mvcc::Store;
+use stentor_proto::kv::InvalidKeys;
 use stentor_proto::{EtcdError, Revision};
 
 /// The result of an operation.
@@ -71,7 +72,20 @@ impl Error {
             Refused(EtcdError::EmptyKey) => Error::InvalidArgument("the key is empty"),
             Refused(EtcdError::DuplicateKey) => Error::InvalidArgument("the transaction writes a key twice"),
             Refused(EtcdError::TooManyOps) => Error::InvalidArgument("the transaction has too many operations"),
+            Refused(error @ (EtcdError::KeyNotFound | EtcdError::LeaseProvided)) => {
+                Error::InvalidArgument(error.text())
+            }
             other => Error::storage(other),
         }
+    }
+}
+
+#[doc(hidden)]
+impl From<InvalidKeys> for Error {
+    fn from(error: InvalidKeys) -> Error {
+        Error::InvalidArgument(match error {
+            InvalidKeys::Inverted(_) => "the range ends before it begins",
+            InvalidKeys::Other(text) => text,
+        })
     }
 }

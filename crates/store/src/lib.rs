@@ -30,7 +30,7 @@
 //! | watch without async | [`Watch::blocking_next`] |
 //! | free the space of old revisions | [`compact`](WatchableStore::compact) |
 //!
-//! The names are those of `stentor-client`, the client of Stentor's server.
+//! Keys, events and the operations of transactions are the same types as in `stentor-client`.
 //!
 //! # Resuming after a restart
 //!
@@ -73,7 +73,7 @@
 //! # Limits
 //!
 //! All keys are held in memory, at about 100 bytes each. Values are on disk, and should not exceed a few MiB. There are no
-//! leases.
+//! leases: the lease of a put is only stored as a number, and its key never expires.
 //!
 //! # Features
 //!
@@ -84,7 +84,6 @@ mod background; // The two threads.
 #[cfg(feature = "rocksdb")]
 mod directory;
 mod error;
-mod keys;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -92,10 +91,9 @@ pub mod txn;
 mod watch;
 
 pub use error::{Error, Result};
-pub use keys::{KeyRange, KeyValue};
-pub use stentor_proto::Revision;
-pub use store::{Deleted, Listing, WatchableStore};
-pub use watch::{EventKind, Watch, WatchEvent};
+pub use stentor_proto::kv::{Deleted, EventKind, IntoBytes, KeyRange, KeyValue, Listing, Prev, Revision, WatchEvent};
+pub use store::WatchableStore;
+pub use watch::Watch;
 
 /// Compiles the example of the README.
 #[cfg(all(doctest, feature = "rocksdb"))]

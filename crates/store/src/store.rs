@@ -1,15 +1,17 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::{Options, Store, View};
-use stentor_proto::Revision;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader};
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::kv::{Deleted, IntoBytes, KeyRange, KeyValue, Listing, Namespace, Revision, revision};
+use stentor_proto::{KeyInterval, mvccpb};
 
 use crate::background::{self, Worker};
 use crate::error::{Error, Result};
-use crate::keys::{self, KeyRange, KeyValue, bytes};
+use crate::txn;
 use crate::watch::{Watch, Watches};
 
 /// Maximum number of conditions of a transaction, and of operations in each branch.
@@ -32,23 +34,6 @@ pub(crate) struct Inner {
     watches: Watches,
     upkeep: Worker<()>,
     pub(crate) store: Arc<Store>,
-}
-
-/// The pairs of a range at one revision, in key order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listing {
-    pairs: Vec<KeyValue>,
-    revision: Revision,
-}
-
-/// Result of a deletion.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Deleted {
-    /// Number of deleted keys.
-    pub count: u64,
-    /// Revision of the deletion; if no key was deleted, the current revision of the store.
-    pub revision: Revision,
 }
 
 impl WatchableStore {
@@ -85,16 +70,16 @@ impl WatchableStore {
     }
 
     /// Reads a key. Returns `None` if it doesn't exist.
-    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
-        Ok(self.list(KeyRange::key(key))?.pairs.pop())
+    pub fn get(&self, key: impl IntoBytes) -> Result<Option<KeyValue>> {
+        Ok(self.list(KeyRange::key(key))?.into_pairs().pop())
     }
 
     /// Reads a key as it was at a revision.
     ///
     /// # Errors
     /// Returns [`Error::Compacted`] or [`Error::FutureRevision`] if the store doesn't have the revision.
-    pub fn get_at(&self, key: impl AsRef<[u8]>, revision: Revision) -> Result<Option<KeyValue>> {
-        Ok(self.list_at(KeyRange::key(key), revision)?.pairs.pop())
+    pub fn get_at(&self, key: impl IntoBytes, revision: Revision) -> Result<Option<KeyValue>> {
+        Ok(self.list_at(KeyRange::key(key), revision)?.into_pairs().pop())
     }
 
     /// Reads a range into memory. For large ones, use [`scan`](Self::scan).
@@ -113,10 +98,10 @@ impl WatchableStore {
     }
 
     fn list_in(&self, view: &View, range: &KeyRange, revision: Revision) -> Result<Listing> {
-        let (key, range_end) = range.to_wire()?;
+        let (key, range_end) = to_wire(range.covering())?;
         let request = RangeRequest { key, range_end, revision: revision.get(), ..RangeRequest::default() };
         let found = view.range(&request).map_err(|error| self.error(error))?;
-        Ok(Listing { pairs: found.kvs.into_iter().map(KeyValue).collect(), revision })
+        Ok(Listing::new(pairs_in(range, found.kvs), revision, 0, found.more))
     }
 
     /// Iterates over a range as it is now, in key order, with few pairs in memory. It doesn't see later writes. Compacted
@@ -124,47 +109,46 @@ impl WatchableStore {
     pub fn scan(&self, range: KeyRange) -> impl Iterator<Item = Result<KeyValue>> + '_ {
         let view = self.0.store.view();
         let request = |(key, range_end)| RangeRequest { key, range_end, limit: SCAN_PAIRS, ..RangeRequest::default() };
-        let (mut next, mut page) = (Some(range.to_wire().map(request)), Vec::new().into_iter());
+        let (mut next, mut page) = (Some(to_wire(range.covering()).map(request)), Vec::new().into_iter());
         std::iter::from_fn(move || {
-            if page.len() == 0 {
+            while page.len() == 0 {
                 let read = next.take()?.and_then(|request| {
                     let found = view.range(&request).map_err(|error| self.error(error))?;
                     let last = found.kvs.last().filter(|_| found.more);
                     next = last.map(|last| Ok(RangeRequest { key: [&last.key[..], b"\0"].concat().into(), ..request }));
-                    Ok(found.kvs)
+                    Ok(pairs_in(&range, found.kvs))
                 });
                 match read {
                     Ok(pairs) => page = pairs.into_iter(),
                     Err(error) => return Some(Err(error)),
                 }
             }
-            page.next().map(|pair| Ok(KeyValue(pair)))
+            page.next().map(Ok)
         })
     }
 
     /// Returns the number of keys in a range, without reading them.
     pub fn count(&self, range: KeyRange) -> Result<u64> {
-        range.to_wire()?;
-        Ok(self.0.store.view().count(&range.0))
+        to_wire(range.covering())?;
+        let view = self.0.store.view();
+        Ok(range.parts().iter().map(|part| view.count(part)).sum())
     }
 
     /// Creates or changes a key. Returns the new revision once the write is [durable](crate#durability).
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Revision> {
-        let request = PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() };
-        Ok(revision_of(self.0.store.put(request).map_err(|error| self.error(error))?.header))
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision> {
+        let request = Namespace::default().put(txn::put(key, value))?;
+        let response = self.0.store.put(request).map_err(|error| self.error(error))?;
+        Ok(revision(response.header.unwrap_or_default().revision))
     }
 
     /// Deletes a key, if it exists.
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deleted> {
+    pub fn delete(&self, key: impl IntoBytes) -> Result<Deleted> {
         self.delete_range(KeyRange::key(key))
     }
 
     /// Deletes all keys of a range in one revision.
     pub fn delete_range(&self, range: KeyRange) -> Result<Deleted> {
-        let (key, range_end) = range.to_wire()?;
-        let request = DeleteRangeRequest { key, range_end, prev_kv: false };
-        let response = self.0.store.delete_range(request).map_err(|error| self.error(error))?;
-        Ok(Deleted { count: response.deleted.unsigned_abs(), revision: revision_of(response.header) })
+        self.txn().then(txn::delete_range(range)).commit()?.into_deleted().ok_or_else(txn::mismatch)
     }
 
     /// Removes the history before a revision. That revision can still be read and watched from, and no current value is
@@ -200,47 +184,22 @@ impl WatchableStore {
     }
 }
 
-pub(crate) fn revision_of(header: Option<ResponseHeader>) -> Revision {
-    keys::revision(header.map_or(0, |header| header.revision))
-}
-
-impl Listing {
-    /// Returns the pairs.
-    pub fn pairs(&self) -> &[KeyValue] {
-        &self.pairs
+/// Checks an interval, and returns the key and the range end of a request.
+pub(crate) fn to_wire(interval: &KeyInterval) -> Result<(Bytes, Bytes)> {
+    if interval.start().is_empty() {
+        return Err(Error::InvalidArgument("the key is empty"));
     }
-
-    /// Returns the pairs.
-    pub fn into_pairs(self) -> Vec<KeyValue> {
-        self.pairs
-    }
-
-    /// Returns the revision at which the range was read.
-    pub fn revision(&self) -> Revision {
-        self.revision
-    }
-}
-
-impl IntoIterator for Listing {
-    type Item = KeyValue;
-    type IntoIter = std::vec::IntoIter<KeyValue>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.pairs.into_iter()
-    }
-}
-
-impl<'a> IntoIterator for &'a Listing {
-    type Item = &'a KeyValue;
-    type IntoIter = std::slice::Iter<'a, KeyValue>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.pairs.iter()
-    }
+    Ok(Namespace::default().to_wire(interval)?)
 }
 
 impl fmt::Debug for WatchableStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WatchableStore").field("revision", &self.revision()).finish_non_exhaustive()
     }
+}
+
+/// Converts the pairs of a range's covering interval, which for a segment also has other keys.
+fn pairs_in(range: &KeyRange, mut pairs: Vec<mvccpb::KeyValue>) -> Vec<KeyValue> {
+    pairs.retain(|pair| range.contains(&pair.key));
+    Namespace::default().pairs(pairs)
 }

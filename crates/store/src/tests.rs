@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 
 use crate::txn::{OpResult, delete, get, key, list, put};
-use crate::{Error, KeyRange, Result, Revision, Watch, WatchEvent, WatchableStore};
+use crate::{Error, KeyRange, Prev, Result, Revision, Watch, WatchEvent, WatchableStore};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -40,6 +40,25 @@ fn keys_are_read_now_and_earlier() {
 }
 
 #[test]
+fn a_segment_excludes_the_keys_between_its_parts() {
+    let store = store();
+    let segment = || KeyRange::segment("a");
+    let watch = store.watch(segment());
+    // Enough for a page of the scan to have no key of the segment.
+    let others = (0..600).map(|n| put(format!("a-{n}"), ""));
+    store.txn().then(put("a", "")).then_all(others).then(put("a/b", "")).commit().unwrap();
+    let pairs = ["a", "a/b"].map(|key| store.get(key).unwrap().unwrap());
+    assert_eq!(store.list(segment()).unwrap().pairs(), pairs);
+    assert_eq!(store.scan(segment()).collect::<Result<Vec<_>>>().unwrap(), pairs);
+    let mut watch = watch.until_now();
+    let watched: Vec<_> = std::iter::from_fn(|| watch.blocking_next()).map(|event| event.unwrap().into_kv()).collect();
+    assert_eq!(watched, pairs);
+    assert_eq!(store.count(segment()).unwrap(), 2);
+    assert_eq!(store.delete_range(segment()).unwrap().count, 2);
+    assert_eq!(store.count(KeyRange::all()).unwrap(), 600);
+}
+
+#[test]
 fn transactions_take_one_branch() {
     let store = store();
     let seen = store.put("a", "1").unwrap();
@@ -47,10 +66,10 @@ fn transactions_take_one_branch() {
     let txn = txn.when(key("b").is_missing()).then(delete("a")).then(put("b", "1")).or_else(get("b"));
     let moved = txn.clone().commit().unwrap();
     assert_eq!((moved.succeeded, moved.revision), (true, seen.next()));
-    assert_eq!(moved.results, [OpResult::Delete { count: 1 }, OpResult::Put]);
+    assert_eq!(moved.results, [OpResult::Delete { count: 1, prev: Vec::new() }, OpResult::Put(None)]);
     let again = txn.or_else(list(KeyRange::all())).commit().unwrap();
     assert!(!again.succeeded);
-    assert_eq!(again.results[1], OpResult::List { pairs: vec![again.pair(0).unwrap().clone()] });
+    assert_eq!(again.results[1], OpResult::List { pairs: vec![again.pair(0).unwrap().clone()], more: false });
     assert!(matches!(store.txn().then(put("a", "")).then(put("a", "")).commit(), Err(Error::InvalidArgument(_))));
 }
 
@@ -61,7 +80,7 @@ fn the_position_passes_only_complete_revisions() {
     let mut watch = store.watch(KeyRange::interval("a", "c")).prev_kv();
     let both = store.txn().then(delete("a")).then(put("b", "")).commit().unwrap().revision;
     let deleted = next(&mut watch).unwrap();
-    assert!(deleted.is_delete() && deleted.prev().unwrap().value() == "old");
+    assert!(deleted.is_delete() && matches!(deleted.prev(), Prev::Value(pair) if pair.value() == "old"));
     assert_eq!(watch.position(), before);
     assert!(next(&mut watch).unwrap().is_put());
     assert_eq!(watch.position(), both);
@@ -94,7 +113,9 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
     loop {
         // Each future is polled once and dropped.
         match pin!(watch.next()).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(Some(event)) => seen.push(event.map(|event| (event.revision().get(), event.into_kv().0.key))),
+            Poll::Ready(Some(event)) => {
+                seen.push(event.map(|event| (event.revision().get(), event.kv().key().clone())))
+            }
             Poll::Ready(None) => break,
             Poll::Pending => thread::yield_now(),
         }

@@ -19,13 +19,14 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use stentor_mvcc::Store;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use stentor_proto::mvccpb::{self, event::EventType};
+use stentor_proto::kv::{KeyRange, Namespace, WatchEvent, revision};
+use stentor_proto::mvccpb;
 use stentor_proto::{EtcdError, Revision};
 use stentor_watch::{Hub, HubOptions, Next, Outbox, Read, StreamError, StreamOptions, WatchStream};
 
 use crate::background::Worker;
 use crate::error::{Error, Result};
-use crate::keys::{self, KeyRange, KeyValue};
+use crate::store::to_wire;
 
 /// The changes of a range, in order and without gaps; see [`WatchableStore::watch`](crate::WatchableStore::watch).
 ///
@@ -39,7 +40,7 @@ use crate::keys::{self, KeyRange, KeyValue};
 /// starts after a revision that the store has not reached, and [`Error::Closed`] once the store is closed.
 #[must_use = "streams do nothing unless polled"]
 pub struct Watch {
-    shared: Weak<Shared>,
+    shared: Weak<SharedRegistry>,
     range: KeyRange,
     prev_kv: bool,
     until: Revision,
@@ -50,33 +51,14 @@ pub struct Watch {
     stream: std::result::Result<(u64, Arc<Slot>), Option<Error>>,
 }
 
-/// A change of a key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WatchEvent {
-    kind: EventKind,
-    kv: KeyValue,
-    prev: Option<KeyValue>,
-}
-
-/// Kind of a [`WatchEvent`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum EventKind {
-    /// The key was created or changed.
-    Put,
-    /// The key was deleted.
-    Delete,
-}
-
 /// The watches of a store. Dropping it ends them.
 pub(crate) struct Watches {
-    shared: Arc<Shared>,
+    shared: Arc<SharedRegistry>,
     _reader: Worker<Job>,
 }
 
-struct Shared {
-    /// `None` once the store is closed. A watch may hold `Shared` at that moment, but must not keep the store.
-    registry: Mutex<Option<Registry>>,
-}
+/// `None` once the store is closed. A watch may hold the mutex at that moment, but must not keep the store.
+type SharedRegistry = Mutex<Option<Registry>>;
 
 struct Registry {
     store: Arc<Store>,
@@ -135,7 +117,7 @@ impl Watches {
         })?;
         let (store, hub) = (store.clone(), Hub::new(store, HubOptions::default()));
         let registry = Registry { store, hub, reader: reader.sender.clone(), slots: BTreeMap::new(), next: 0 };
-        Ok(Watches { shared: Arc::new(Shared { registry: Mutex::new(Some(registry)) }), _reader: reader })
+        Ok(Watches { shared: Arc::new(Mutex::new(Some(registry))), _reader: reader })
     }
 
     pub(crate) fn watch(&self, range: KeyRange, after: Revision) -> Watch {
@@ -147,7 +129,7 @@ impl Watches {
 
 impl Drop for Watches {
     fn drop(&mut self) {
-        let registry = self.shared.registry.lock().take();
+        let registry = self.shared.lock().take();
         for slot in registry.into_iter().flat_map(|registry| registry.slots.into_values()) {
             let waker = slot.lock().take().and_then(|live| live.waker);
             waker.into_iter().for_each(Waker::wake);
@@ -226,13 +208,13 @@ impl Watch {
 
     fn with_registry<T>(&self, function: impl FnOnce(&mut Registry) -> Result<T>) -> Result<T> {
         let shared = self.shared.upgrade().ok_or(Error::Closed)?;
-        let mut registry = shared.registry.lock();
+        let mut registry = shared.lock();
         function(registry.as_mut().ok_or(Error::Closed)?)
     }
 
     fn open(&self) -> Result<(u64, Arc<Slot>)> {
-        let (key, range_end) = self.range.to_wire()?;
-        if self.range.0.is_empty() {
+        let (key, range_end) = to_wire(self.range.covering())?;
+        if self.range.covering().is_empty() {
             return Err(Error::InvalidArgument("the range is empty"));
         }
         self.with_registry(|Registry { store, hub, reader, slots, next }| {
@@ -270,9 +252,12 @@ impl Watch {
             };
             match step {
                 Ok(Step::Events(events)) => {
-                    for event in events.into_iter().map(WatchEvent::read) {
+                    for event in events.into_iter().filter_map(|event| Namespace::default().event(event, self.prev_kv))
+                    {
                         self.received = event.revision().min(self.until);
-                        self.events.extend(Some(event).filter(|event| event.revision() <= self.until));
+                        if event.revision() <= self.until && self.range.contains(event.kv().key()) {
+                            self.events.push_back(event);
+                        }
                     }
                 }
                 Ok(Step::CaughtUp(revision)) => {
@@ -335,7 +320,7 @@ impl Response {
     fn decode(self) -> Result<Vec<mvccpb::Event>> {
         match WatchResponse::decode(Bytes::from(self.bytes)).map_err(Error::storage)? {
             WatchResponse { compact_revision: at @ 1.., .. } => {
-                Err(Error::Compacted { compact_revision: keys::revision(at) })
+                Err(Error::Compacted { compact_revision: revision(at) })
             }
             WatchResponse { canceled: true, cancel_reason, .. } => Err(Error::storage(cancel_reason)),
             response => Ok(response.events),
@@ -362,48 +347,6 @@ struct Unpark(Thread);
 impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
-    }
-}
-
-impl WatchEvent {
-    fn read(event: mvccpb::Event) -> WatchEvent {
-        let kind = if event.r#type() == EventType::Delete { EventKind::Delete } else { EventKind::Put };
-        WatchEvent { kind, kv: KeyValue(event.kv.unwrap_or_default()), prev: event.prev_kv.map(KeyValue) }
-    }
-
-    /// Returns what has happened to the key.
-    pub fn kind(&self) -> EventKind {
-        self.kind
-    }
-
-    /// Returns whether the key was created or changed.
-    pub fn is_put(&self) -> bool {
-        self.kind == EventKind::Put
-    }
-
-    /// Returns whether the key was deleted.
-    pub fn is_delete(&self) -> bool {
-        self.kind == EventKind::Delete
-    }
-
-    /// Returns the pair after the change. That of a deletion has only the key and the revision.
-    pub fn kv(&self) -> &KeyValue {
-        &self.kv
-    }
-
-    /// Returns the pair after the change.
-    pub fn into_kv(self) -> KeyValue {
-        self.kv
-    }
-
-    /// Returns the pair before the change, if the key existed and the watch has the option [`prev_kv`](Watch::prev_kv).
-    pub fn prev(&self) -> Option<&KeyValue> {
-        self.prev.as_ref()
-    }
-
-    /// Returns the revision of the change.
-    pub fn revision(&self) -> Revision {
-        self.kv.mod_revision()
     }
 }
 

@@ -1,4 +1,4 @@
-use stentor_proto::KeyRange as Interval;
+use stentor_proto::KeyInterval;
 use stentor_proto::authpb::{self, permission::Type};
 
 use crate::fault::Fault;
@@ -60,14 +60,14 @@ impl Permission {
             Ok(Type::Readwrite) => Access::ReadWrite,
             Err(_) => return Err(Fault::Protocol("a permission of an unknown type")),
         };
-        let range = namespace.visible(&Interval::from_wire(wire.key, wire.range_end));
+        let range = namespace.visible(&KeyInterval::from_wire(wire.key, wire.range_end));
         Ok(range.map(|range| Permission { range: KeyRange::from_interval(range), access }))
     }
 }
 
 impl Access {
     /// Returns the permission of the protocol for a range of the store.
-    pub(super) fn of(self, range: &Interval) -> authpb::Permission {
+    pub(super) fn of(self, range: &KeyInterval) -> authpb::Permission {
         let (key, range_end) = range.to_wire();
         let access = match self {
             Access::Read => Type::Read,
@@ -89,7 +89,9 @@ mod tests {
     #[test]
     fn permissions_survive_the_protocol() {
         for access in [Access::Read, Access::Write, Access::ReadWrite] {
-            for interval in [Interval::key("a"), Interval::prefix("a/"), Interval::from_key("a"), Interval::all()] {
+            for interval in
+                [KeyInterval::key("a"), KeyInterval::prefix("a/"), KeyInterval::from_key("a"), KeyInterval::all()]
+            {
                 let permission = read_back(&access.of(&interval));
                 assert_eq!(permission, Permission { range: KeyRange::from_interval(interval), access });
             }

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_core::{FusedStream, Stream};
-use stentor_proto::historypb::{Change, ChangesRequest, ChangesResponse, Position, ResolveRequest};
+use stentor_proto::historypb::{ChangesRequest, ChangesResponse, Position, ResolveRequest};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
 use crate::awaitable::awaitable;
@@ -155,7 +155,10 @@ impl Task {
             let page = self.page(&request).await?;
             let next = page.next.ok_or_else(|| Error::with(ErrorKind::Protocol, "a page without a position"))?;
             for change in page.changes {
-                let event = event(change, self.prev_kv).ok_or_else(without_key)?.without(namespace.len());
+                let version = change.version.ok_or_else(without_key)?;
+                let kind = if version.deleted { EventType::Delete } else { EventType::Put };
+                let event = Event { r#type: kind.into(), kv: version.kv, prev_kv: change.prev_kv };
+                let event = namespace.event(event, self.prev_kv).ok_or_else(without_key)?;
                 if self.range.contains(event.kv().key()) {
                     events.push(event);
                 }
@@ -200,11 +203,4 @@ impl Task {
         }
         Ok(())
     }
-}
-
-/// Converts a change to the event that a watch would have delivered. `None` if its pair is missing.
-fn event(change: Change, prev_asked: bool) -> Option<WatchEvent> {
-    let version = change.version?;
-    let kind = if version.deleted { EventType::Delete } else { EventType::Put };
-    WatchEvent::read(Event { r#type: kind.into(), kv: version.kv, prev_kv: change.prev_kv }, prev_asked)
 }

@@ -1,15 +1,15 @@
 use std::fmt;
 
-use stentor_proto::KeyRange as Interval;
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest};
 
 use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision, revision};
+use crate::kv::Deleted;
 use crate::transport::{Answered, Purpose, Retry};
-use crate::txn::{OpResult, delete_range, ignore_lease, ignore_value};
+use crate::txn::{PutOp, delete_range, put};
 
 /// Request for one key; see [`Client::get`]. Await it to send it.
 ///
@@ -42,7 +42,7 @@ pub struct Get {
 #[must_use = "a write is sent when it is awaited"]
 pub struct Put {
     client: Client,
-    request: PutRequest,
+    op: PutOp,
 }
 
 /// A [`Put`] that also returns the previous pair; see [`Put::prev_kv`].
@@ -79,18 +79,6 @@ pub struct Delete {
     client: Client,
     range: KeyRange,
     prev_kv: bool,
-}
-
-/// Result of a deletion.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Deleted {
-    /// Number of deleted keys.
-    pub count: u64,
-    /// Revision of the deletion; if no key was deleted, the current revision of the store.
-    pub revision: Revision,
-    /// The deleted pairs in key order, if [requested](Delete::prev_kv).
-    pub prev: Vec<KeyValue>,
 }
 
 /// Compaction request; see [`Client::compact`]. Await it to send it.
@@ -136,8 +124,7 @@ impl Client {
     /// # }
     /// ```
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Put {
-        let request = PutRequest { key: key.into_bytes(), value: value.into_bytes(), ..PutRequest::default() };
-        Put { client: self.clone(), request }
+        Put { client: self.clone(), op: put(key, value) }
     }
 
     /// Deletes a key.
@@ -197,52 +184,38 @@ impl Get {
 
 impl Put {
     /// Deletes the key when this lease ends.
-    pub fn lease(mut self, lease: impl Into<LeaseId>) -> Self {
-        self.request.lease = lease.into().get();
-        self
+    pub fn lease(self, lease: impl Into<LeaseId>) -> Self {
+        Put { op: self.op.lease(lease), ..self }
     }
 
     /// Keeps the current value, regardless of the given one, and changes only the lease. The key must exist.
-    pub fn ignore_value(mut self) -> Self {
-        ignore_value(&mut self.request);
-        self
+    pub fn ignore_value(self) -> Self {
+        Put { op: self.op.ignore_value(), ..self }
     }
 
     /// Keeps the current lease. Otherwise, a put without a lease detaches the key from its lease. The key must exist.
-    pub fn ignore_lease(mut self) -> Self {
-        ignore_lease(&mut self.request);
-        self
+    pub fn ignore_lease(self) -> Self {
+        Put { op: self.op.ignore_lease(), ..self }
     }
 
     /// Also returns the previous pair.
-    pub fn prev_kv(mut self) -> PutPrev {
-        self.request.prev_kv = true;
-        PutPrev(self)
+    pub fn prev_kv(self) -> PutPrev {
+        PutPrev(Put { op: self.op.prev_kv(), ..self })
     }
 
     async fn send(self) -> Result<Revision> {
-        Ok(written(&self.put().await?))
-    }
-
-    async fn put(mut self) -> Result<PutResponse> {
-        self.request.key = self.client.namespace().key(self.request.key)?;
-        let answer = self.client.core().write(self.request).await?.answer;
-        self.client.core().newest_revision.observe(written(&answer));
-        Ok(answer)
+        Ok(PutPrev(self).send().await?.revision)
     }
 }
 
 impl PutPrev {
     async fn send(self) -> Result<Written> {
-        let client = self.0.client.clone();
-        let answer = self.0.put().await?;
-        let revision = written(&answer);
+        let Put { client, op } = self.0;
+        let answer = client.core().write(client.namespace().put(op)?).await?.answer;
+        let revision = revision(answer.header.unwrap_or_default().revision);
+        client.core().newest_revision.observe(revision);
         Ok(Written { revision, prev: answer.prev_kv.map(|pair| client.namespace().pair(pair)) })
     }
-}
-
-fn written(answer: &PutResponse) -> Revision {
-    revision(answer.header.as_ref().map_or(0, |header| header.revision))
 }
 
 impl Delete {
@@ -253,33 +226,20 @@ impl Delete {
     }
 
     async fn send(self) -> Result<Deleted> {
-        let parts = self.range.parts();
-        match parts.as_slice() {
-            [part] => self.client.delete_interval(part, self.prev_kv).await,
-            // A segment consists of two intervals. A transaction deletes them atomically.
-            _ => self.send_txn().await,
+        let Delete { client, range, prev_kv } = self;
+        if let [part] = &range.parts()[..] {
+            let (key, range_end) = client.namespace().to_wire(part)?;
+            let answer = client.core().write(DeleteRangeRequest { key, range_end, prev_kv }).await?.answer;
+            let deleted = client.namespace().deleted(answer);
+            client.core().newest_revision.observe(deleted.revision);
+            return Ok(deleted);
         }
-    }
-
-    async fn send_txn(self) -> Result<Deleted> {
-        let step = delete_range(self.range);
-        let outcome = self.client.txn().then(if self.prev_kv { step.prev_kv() } else { step }).await?;
-        match outcome.results.into_iter().next() {
-            Some(OpResult::Delete { count, prev }) => Ok(Deleted { count, revision: outcome.revision, prev }),
-            _ => Err(Error::from_fault(&Fault::Protocol("the response doesn't match a delete request"), true)),
-        }
-    }
-}
-
-impl Client {
-    async fn delete_interval(&self, interval: &Interval, prev_kv: bool) -> Result<Deleted> {
-        let (key, range_end) = self.namespace().to_wire(interval)?;
-        let request = DeleteRangeRequest { key, range_end, prev_kv };
-        let answer = self.core().write(request).await?.answer;
-        let revision = revision(answer.header.map_or(0, |header| header.revision));
-        self.core().newest_revision.observe(revision);
-        let count = u64::try_from(answer.deleted).unwrap_or(0);
-        Ok(Deleted { count, revision, prev: self.namespace().pairs(answer.prev_kvs) })
+        // A segment consists of two intervals. A transaction deletes them atomically.
+        let step = delete_range(range);
+        let outcome = client.txn().then(if prev_kv { step.prev_kv() } else { step }).await?;
+        outcome
+            .into_deleted()
+            .ok_or_else(|| Error::from_fault(&Fault::Protocol("the response doesn't match a delete request"), true))
     }
 }
 
@@ -317,14 +277,13 @@ impl fmt::Debug for Get {
 
 impl fmt::Debug for Put {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Values may be secrets.
-        f.debug_struct("Put").field("key", &self.request.key).finish_non_exhaustive()
+        f.debug_struct("Put").field("op", &self.op).finish_non_exhaustive()
     }
 }
 
 impl fmt::Debug for PutPrev {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PutPrev").field("key", &self.0.request.key).finish_non_exhaustive()
+        f.debug_struct("PutPrev").field("op", &self.0.op).finish_non_exhaustive()
     }
 }
 

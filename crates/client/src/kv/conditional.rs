@@ -36,6 +36,8 @@ pub struct ConditionalPut {
     client: Client,
     /// Expected `mod_revision`; zero if the key must not exist.
     known: Revision,
+    key: Bytes,
+    value: Bytes,
     write: PutOp,
     retry: bool,
     unique: bool,
@@ -95,7 +97,17 @@ impl Client {
     /// # }
     /// ```
     pub fn replace(&self, key: impl IntoBytes, value: impl IntoBytes, known: Revision) -> ConditionalPut {
-        ConditionalPut { client: self.clone(), known, write: put(key, value), retry: false, unique: false }
+        let key = key.into_bytes();
+        let value = value.into_bytes();
+        ConditionalPut {
+            client: self.clone(),
+            known,
+            write: put(&key, &value),
+            key,
+            value,
+            retry: false,
+            unique: false,
+        }
     }
 
     /// Deletes a key only if its [`mod_revision`](KeyValue::mod_revision) is still `known`.
@@ -134,12 +146,10 @@ impl ConditionalPut {
 
     async fn send(self) -> Result<Swap> {
         let begun = Instant::now();
-        let PutOp(request) = &self.write;
-        let (name, value) = (request.key.clone(), request.value.clone());
-        let guard = key(&name).mod_revision().eq(self.known);
-        let body = Nested::default().when(guard).then(self.write).or_else(get(&name));
+        let guard = key(&self.key).mod_revision().eq(self.known);
+        let body = Nested::default().when(guard).then(self.write).or_else(get(&self.key));
         let decide = |now: &Option<KeyValue>| match now {
-            Some(now) if self.unique && *now.value() == value => Some(Swap::Done(now.mod_revision())),
+            Some(now) if self.unique && *now.value() == self.value => Some(Swap::Done(now.mod_revision())),
             _ => None,
         };
         let creates = self.known == Revision::ZERO;
@@ -147,7 +157,7 @@ impl ConditionalPut {
             // A create is not retried. The key is read instead, if there is time left.
             Err(error) if error.may_have_applied() && creates && self.retry && self.unique => {
                 let left = self.client.core().call_timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
-                let now = tokio::time::timeout(left.unwrap_or(Duration::MAX), self.client.get(name)).await;
+                let now = tokio::time::timeout(left.unwrap_or(Duration::MAX), self.client.get(&self.key)).await;
                 now.ok().and_then(Result::ok).and_then(|now| decide(&now)).ok_or(error)
             }
             swapped => swapped,
@@ -209,8 +219,7 @@ awaitable!(ConditionalDelete::send -> Swap);
 
 impl fmt::Debug for ConditionalPut {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let PutOp(request) = &self.write;
-        f.debug_struct("ConditionalPut").field("key", &request.key).field("known", &self.known).finish_non_exhaustive()
+        f.debug_struct("ConditionalPut").field("key", &self.key).field("known", &self.known).finish_non_exhaustive()
     }
 }
 

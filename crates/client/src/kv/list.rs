@@ -8,6 +8,7 @@ use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::Result;
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
+use crate::kv::Listing;
 use crate::kv::pages::{ListOptions, Pages};
 use crate::kv::read_point::ReadPoint;
 
@@ -29,14 +30,6 @@ pub struct ListBuilder {
     at: Revision,
 }
 
-/// Result of a list: the pairs in key order, and their revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listing {
-    pub(super) pairs: Vec<KeyValue>,
-    pub(super) point: ReadPoint,
-    pub(super) has_more: bool,
-}
-
 /// Default maximum number of pairs per request.
 const PAGE_ENTRIES: usize = 1000;
 
@@ -52,6 +45,14 @@ impl Client {
     /// }
     /// println!("as of revision {}", services.revision());
     /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A string alone is not accepted, since it could mean a key or a prefix:
+    ///
+    /// ```compile_fail,E0308
+    /// # fn example(client: stentor_client::Client) {
+    /// client.list("/task/");
     /// # }
     /// ```
     pub fn list(&self, range: KeyRange) -> ListBuilder {
@@ -223,51 +224,6 @@ impl ListBuilder {
 /// created or modified at revision 1.
 fn last_before(revision: Revision) -> i64 {
     revision.previous().get().max(1)
-}
-
-impl Listing {
-    /// Returns the pairs in key order.
-    pub fn pairs(&self) -> &[KeyValue] {
-        &self.pairs
-    }
-
-    /// Returns the pairs in key order.
-    pub fn into_pairs(self) -> Vec<KeyValue> {
-        self.pairs
-    }
-
-    /// Returns the revision of the list. To receive all later changes, watch
-    /// [after](crate::request::WatchBuilder::after) the list.
-    pub fn revision(&self) -> Revision {
-        self.point.revision
-    }
-
-    /// Returns whether the [limit](ListBuilder::limit) has left out pairs.
-    pub fn has_more(&self) -> bool {
-        self.has_more
-    }
-
-    pub(super) fn point(&self) -> ReadPoint {
-        self.point
-    }
-}
-
-impl IntoIterator for Listing {
-    type Item = KeyValue;
-    type IntoIter = std::vec::IntoIter<KeyValue>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.pairs.into_iter()
-    }
-}
-
-impl<'a> IntoIterator for &'a Listing {
-    type Item = &'a KeyValue;
-    type IntoIter = std::slice::Iter<'a, KeyValue>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.pairs.iter()
-    }
 }
 
 awaitable!(ListBuilder::read -> Listing);

@@ -4,7 +4,7 @@ use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
 use crate::keyspace::KeyRange;
-use crate::kv::list::{ListBuilder, Listing};
+use crate::kv::{ListBuilder, Listing};
 use crate::watch::{Watch, WatchBuilder};
 
 /// A list followed by a watch; see [`Client::list_then_watch`]. Await it to read the list and start the watch.

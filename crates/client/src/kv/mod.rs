@@ -19,12 +19,13 @@ mod pages;
 mod put_all;
 mod read_point;
 
-pub use calls::{Compact, Delete, Deleted, Get, Put, PutPrev, Written};
+pub use calls::{Compact, Delete, Get, Put, PutPrev, Written};
 pub use conditional::{ConditionalDelete, ConditionalPut, Swap};
 pub use count::Count;
-pub use list::{ListBuilder, Listing};
+pub use list::ListBuilder;
 pub use list_then_watch::ListThenWatch;
 pub use pages::Pages;
 pub use put_all::PutAll;
 pub(crate) use put_all::{BATCH, BATCH_BYTES, is_too_much};
 pub use read_point::ReadPoint;
+pub use stentor_proto::kv::{Deleted, Listing};

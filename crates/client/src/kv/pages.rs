@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_core::{FusedStream, Stream};
-use stentor_proto::KeyRange as Interval;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tokio::task::JoinHandle;
 use tracing::Instrument as _;
@@ -27,7 +27,7 @@ use crate::transport::{Answered, Limit, Plan, Purpose, Retry, grpc, runtime};
 pub struct Pages {
     options: ListOptions,
     /// Unread parts of the range, in ascending order.
-    rest: VecDeque<Interval>,
+    rest: VecDeque<KeyInterval>,
     /// Revision and cluster of all pages.
     point: ReadPoint,
     /// Maximum number of pairs per page.
@@ -59,20 +59,20 @@ pub(super) struct ListOptions {
 impl ListOptions {
     /// Returns the intervals to read, in ascending order. There is at least one, since even an empty list has a
     /// revision.
-    pub(super) fn parts(&self) -> Vec<Interval> {
+    pub(super) fn parts(&self) -> Vec<KeyInterval> {
         let parts = self.range.parts();
         let Some(last) = &self.after else { return parts };
         let next = next_key(last);
         let rest = parts.into_iter().filter(|part| !part.ends_before(&next));
         let rest: Vec<_> = rest.map(|part| if part.start() <= last { after(last, &part) } else { part }).collect();
-        if rest.is_empty() { vec![Interval::interval(next.clone(), next)] } else { rest }
+        if rest.is_empty() { vec![KeyInterval::interval(next.clone(), next)] } else { rest }
     }
 }
 
 /// Request for one page.
 struct PageRequest {
     client: Client,
-    part: Interval,
+    part: KeyInterval,
     options: RangeRequest,
     entries: usize,
 }
@@ -131,7 +131,7 @@ impl Pages {
                 pairs.extend(page?);
             }
         }
-        Ok(Listing { pairs, point: self.point, has_more: self.has_more })
+        Ok(Listing::new(pairs, self.point.revision, self.point.cluster.id(), self.has_more))
     }
 
     /// Returns the next request, or `None` at the end.
@@ -207,9 +207,9 @@ impl PageRequest {
 }
 
 /// Returns the rest of `part` after `key`.
-fn after(key: &Bytes, part: &Interval) -> Interval {
+fn after(key: &Bytes, part: &KeyInterval) -> KeyInterval {
     let (_, range_end) = part.to_wire();
-    Interval::from_wire(next_key(key), range_end)
+    KeyInterval::from_wire(next_key(key), range_end)
 }
 
 /// Returns the lowest key above `key`.

@@ -1,6 +1,6 @@
 //! Combines several reads into one consistent read.
 
-use stentor_proto::KeyRange as Interval;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::client::Client;
@@ -46,7 +46,7 @@ impl From<Revision> for ReadPoint {
 
 impl From<&Listing> for ReadPoint {
     fn from(list: &Listing) -> ReadPoint {
-        list.point()
+        ReadPoint { revision: list.revision(), cluster: KnownCluster::new(list.cluster_id()) }
     }
 }
 
@@ -79,7 +79,7 @@ impl ReadPoint {
     pub(crate) async fn range(
         &mut self,
         client: &Client,
-        part: &Interval,
+        part: &KeyInterval,
         options: RangeRequest,
     ) -> Result<RangeResponse> {
         let (key, range_end) = client.namespace().to_wire(part)?;

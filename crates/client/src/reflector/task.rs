@@ -168,7 +168,7 @@ impl<V: Pair> Task<V> {
         match event.kind() {
             EventKind::Put => Some(Op::Put(self.decode(event.kv()))),
             EventKind::Delete => Some(Op::Delete(event.kv().key().clone())),
-            EventKind::Unknown => None,
+            _ => None,
         }
     }
 

@@ -38,7 +38,7 @@ fn revision(n: i64) -> Revision {
 
 fn pair(key: &str, value: &str, modified: i64) -> KeyValue {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
-    KeyValue::read(mvccpb::KeyValue {
+    crate::keyspace::Namespace::default().pair(mvccpb::KeyValue {
         key,
         value,
         create_revision: modified,

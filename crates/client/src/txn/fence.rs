@@ -5,16 +5,13 @@ use stentor_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse, request_op
 
 use crate::error::Result;
 use crate::keyspace::{Namespace, Revision};
-use crate::txn::key;
+use crate::txn::{key, nested};
 
 pub(super) fn wrap(request: TxnRequest, fences: &[(Bytes, Revision)]) -> Result<TxnRequest> {
-    let held =
-        |(name, created): &(Bytes, Revision)| key(name).create_revision().eq(*created).to_wire(&Namespace::default());
-    Ok(TxnRequest {
-        compare: fences.iter().map(held).collect::<Result<_>>()?,
-        success: vec![RequestOp { request: Some(request_op::Request::RequestTxn(request)) }],
-        failure: Vec::new(),
-    })
+    let held = fences.iter().map(|(name, created)| key(name).create_revision().eq(*created));
+    let mut outer = Namespace::default().txn(&nested().when_all(held))?;
+    outer.success.push(RequestOp { request: Some(request_op::Request::RequestTxn(request)) });
+    Ok(outer)
 }
 
 /// Returns the response to the wrapped transaction, or `None` if there is none.

@@ -19,36 +19,39 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! ```no_run
+//! # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
+//! use stentor_client::KeyRange;
+//! use stentor_client::txn::list;
+//!
+//! // Two ranges at the same revision.
+//! let outcome = client.txn().then(list(KeyRange::prefix("/a/"))).then(list(KeyRange::prefix("/b/")).limit(10)).await?;
+//! println!("{:?} {:?}", outcome.results[0].pairs(), outcome.results[1].pairs());
+//! # Ok(())
+//! # }
+//! ```
 
 // | module | purpose |
 // |---|---|
-// | `compare` | conditions |
 // | `fence` | the conditions of a fenced client |
-// | `op` | operations |
-// | `outcome` | results |
 // | `stm/` | optimistic transactions |
 
-mod compare;
 mod fence;
-mod op;
-mod outcome;
 pub(crate) mod stm;
 
 use std::fmt;
 
-use stentor_proto::etcdserverpb::TxnRequest;
-
-pub use compare::{Compare, Operand, Subject, each, key};
-pub use op::{DeleteOp, GetOp, ListOp, Op, PutOp, delete, delete_range, get, list, put};
-pub(crate) use op::{ignore_lease, ignore_value};
-pub use outcome::{OpResult, TxnOutcome};
+pub use stentor_proto::kv::{
+    Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject, TxnOutcome, delete, delete_range,
+    each, get, key, list, nested, put,
+};
 
 use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
-use crate::keyspace::Namespace;
 use crate::transport::{Answered, Connection, Purpose, Retry};
 
 /// Transaction; see [`Client::txn`]. Await it to send it.
@@ -73,21 +76,6 @@ pub struct Txn {
     body: Nested,
 }
 
-/// Transaction within another one; see [`nested`].
-#[derive(Clone, Debug, Default)]
-#[must_use = "it is a step of a transaction: give it to `then` or `or_else`"]
-pub struct Nested {
-    when: Vec<Compare>,
-    then: Vec<Op>,
-    or_else: Vec<Op>,
-}
-
-/// Creates a transaction to be used as an operation of another one. Its conditions are checked against the state before
-/// the outermost transaction, and its operations count towards the limits of the outermost transaction.
-pub fn nested() -> Nested {
-    Nested::default()
-}
-
 impl Client {
     /// Returns an empty transaction, to which conditions and operations are added; see [`Txn`].
     ///
@@ -109,77 +97,6 @@ impl Client {
     }
 }
 
-/// Methods common to both kinds of transactions.
-macro_rules! builder_methods {
-    ($txn:ident, |$self:ident| $body:expr) => {
-        impl $txn {
-            /// Adds a condition. The transaction succeeds if all conditions hold.
-            pub fn when(mut $self, condition: Compare) -> Self {
-                $body.when.push(condition);
-                $self
-            }
-
-            /// Adds conditions.
-            pub fn when_all(mut $self, conditions: impl IntoIterator<Item = Compare>) -> Self {
-                $body.when.extend(conditions);
-                $self
-            }
-
-            /// Adds an operation that runs if all conditions hold.
-            pub fn then(mut $self, step: impl Into<Op>) -> Self {
-                $body.then.push(step.into());
-                $self
-            }
-
-            /// Adds operations that run if all conditions hold.
-            pub fn then_all<I: IntoIterator<Item: Into<Op>>>(mut $self, steps: I) -> Self {
-                $body.then.extend(steps.into_iter().map(Into::into));
-                $self
-            }
-
-            /// Adds an operation that runs if a condition does not hold.
-            pub fn or_else(mut $self, step: impl Into<Op>) -> Self {
-                $body.or_else.push(step.into());
-                $self
-            }
-
-            /// Adds operations that run if a condition does not hold.
-            pub fn or_else_all<I: IntoIterator<Item: Into<Op>>>(mut $self, steps: I) -> Self {
-                $body.or_else.extend(steps.into_iter().map(Into::into));
-                $self
-            }
-        }
-    };
-}
-
-builder_methods!(Txn, |self| self.body);
-builder_methods!(Nested, |self| self);
-
-impl Nested {
-    /// Returns whether it can change data.
-    fn writes(&self) -> bool {
-        self.then.iter().chain(&self.or_else).any(Op::writes)
-    }
-
-    /// Returns whether the transaction may be repeated.
-    pub(crate) fn retry(&self) -> Retry {
-        if self.writes() { Retry::IfNotApplied } else { Retry::Always }
-    }
-
-    pub(crate) fn to_wire(&self, namespace: &Namespace) -> Result<TxnRequest> {
-        let branch = |ops: &[Op]| -> Result<Vec<_>> {
-            let mut steps = Vec::with_capacity(ops.len());
-            ops.iter().try_for_each(|op| op.to_wire(namespace, &mut steps))?;
-            Ok(steps)
-        };
-        Ok(TxnRequest {
-            compare: self.when.iter().map(|compare| compare.to_wire(namespace)).collect::<Result<_>>()?,
-            success: branch(&self.then)?,
-            failure: branch(&self.or_else)?,
-        })
-    }
-}
-
 /// Response to a transaction that may have been sent several times.
 pub(crate) struct TxnAnswer {
     pub(crate) outcome: TxnOutcome,
@@ -190,6 +107,36 @@ pub(crate) struct TxnAnswer {
 }
 
 impl Txn {
+    /// Adds a condition. The transaction succeeds if all conditions hold.
+    pub fn when(self, condition: Compare) -> Self {
+        Txn { body: self.body.when(condition), ..self }
+    }
+
+    /// Adds conditions.
+    pub fn when_all(self, conditions: impl IntoIterator<Item = Compare>) -> Self {
+        Txn { body: self.body.when_all(conditions), ..self }
+    }
+
+    /// Adds an operation that runs if all conditions hold.
+    pub fn then(self, step: impl Into<Op>) -> Self {
+        Txn { body: self.body.then(step), ..self }
+    }
+
+    /// Adds operations that run if all conditions hold.
+    pub fn then_all<I: IntoIterator<Item: Into<Op>>>(self, steps: I) -> Self {
+        Txn { body: self.body.then_all(steps), ..self }
+    }
+
+    /// Adds an operation that runs if a condition does not hold.
+    pub fn or_else(self, step: impl Into<Op>) -> Self {
+        Txn { body: self.body.or_else(step), ..self }
+    }
+
+    /// Adds operations that run if a condition does not hold.
+    pub fn or_else_all<I: IntoIterator<Item: Into<Op>>>(self, steps: I) -> Self {
+        Txn { body: self.body.or_else_all(steps), ..self }
+    }
+
     /// Creates a transaction of this client.
     pub(crate) fn of(client: &Client, body: Nested) -> Txn {
         Txn { client: client.clone(), body }
@@ -201,7 +148,7 @@ impl Txn {
 
     /// Sends the transaction. It is retried only if it was certainly not applied, or changes no data.
     pub(crate) async fn send_once(self) -> Result<TxnAnswer> {
-        let retry = self.body.retry();
+        let retry = if self.body.writes() { Retry::IfNotApplied } else { Retry::Always };
         self.send_as(retry).await
     }
 
@@ -213,7 +160,7 @@ impl Txn {
 
     async fn send_as(self, retry: Retry) -> Result<TxnAnswer> {
         let namespace = self.client.namespace();
-        let mut request = self.body.to_wire(namespace)?;
+        let mut request = namespace.txn(&self.body)?;
         let is_fenced = !self.client.fences().is_empty() && self.body.writes();
         if is_fenced {
             request = fence::wrap(request, self.client.fences())?;
@@ -225,7 +172,7 @@ impl Txn {
             return Err(if maybe_applied_before { lost.ambiguous() } else { lost });
         }
         let answer = if is_fenced { fence::unwrap(answer) } else { Some(answer) };
-        match answer.and_then(|answer| self.body.outcome(answer, namespace)) {
+        match answer.and_then(|answer| namespace.outcome(&self.body, answer)) {
             Some(outcome) => {
                 self.client.core().newest_revision.observe(outcome.revision);
                 Ok(TxnAnswer { outcome, maybe_applied_before, endpoint })
@@ -242,10 +189,6 @@ awaitable!(Txn::send -> TxnOutcome);
 
 impl fmt::Debug for Txn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Txn")
-            .field("when", &self.body.when)
-            .field("then", &self.body.then)
-            .field("or_else", &self.body.or_else)
-            .finish_non_exhaustive()
+        f.debug_struct("Txn").field("body", &self.body).finish_non_exhaustive()
     }
 }

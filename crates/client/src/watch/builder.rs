@@ -210,7 +210,7 @@ impl WatchBuilder {
 
     /// Hands the watcher to the hub.
     fn add(&self, spec: Spec) -> Result<Watch> {
-        let seen = ProgramRange { range: self.spec.range.clone(), prefix_len: self.namespace.len() };
+        let seen = ProgramRange { range: self.spec.range.clone(), prefix_len: self.namespace.prefix_len() };
         Ok(Watch::start(self.hub.get()?, spec, seen, self.buffer_bytes, self.optional_items))
     }
 

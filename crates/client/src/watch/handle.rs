@@ -9,8 +9,8 @@ use crate::error::Result;
 use crate::keyspace::{KeyRange, Revision};
 use crate::watch::buffer::{Buffer, OptionalItems};
 use crate::watch::hub::{HubHandle, WeakHubHandle};
-use crate::watch::item::{WatchEvent, WatchItem};
 use crate::watch::resume::{Spec, Watcher, WatcherId};
+use crate::watch::{WatchEvent, WatchItem};
 
 /// Stream of the changes to a range of keys from a given revision on, without gaps or repetitions, across reconnects
 /// and failovers.

@@ -22,5 +22,6 @@ mod stream;
 
 pub use builder::WatchBuilder;
 pub use handle::{Watch, WatchControl, WatchEvents};
-pub use item::{Batch, EventKind, Interruption, Prev, WatchEvent, WatchItem};
+pub use item::{Batch, Interruption, WatchItem};
 pub(crate) use lazy_hub::LazyHub;
+pub use stentor_proto::kv::{EventKind, Prev, WatchEvent};

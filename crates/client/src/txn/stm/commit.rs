@@ -1,9 +1,8 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::Revision;
-use crate::txn::op::get;
 use crate::txn::stm::sets::{Sets, pairs_by_key};
-use crate::txn::{Nested, Txn, TxnAnswer};
+use crate::txn::{Nested, Txn, TxnAnswer, get};
 
 /// Outcome of a run.
 pub(super) enum CommitResult {

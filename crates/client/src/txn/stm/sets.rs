@@ -7,9 +7,7 @@ use stentor_invariants::bug;
 
 use crate::error::{Error, Result};
 use crate::keyspace::{KeyValue, LeaseId, Revision};
-use crate::txn::compare::{Compare, key};
-use crate::txn::op::{Op, delete, put};
-use crate::txn::outcome::OpResult;
+use crate::txn::{Compare, Op, OpResult, delete, key, put};
 
 /// Isolation level of a transaction of [`Client::stm`](crate::Client::stm).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -202,7 +200,7 @@ mod tests {
     use stentor_proto::mvccpb;
 
     fn pair(name: &'static str, value: &'static str, created: i64, modified: i64, version: i64) -> Option<KeyValue> {
-        Some(KeyValue::read(mvccpb::KeyValue {
+        Some(crate::keyspace::Namespace::default().pair(mvccpb::KeyValue {
             key: Bytes::from_static(name.as_bytes()),
             value: Bytes::from_static(value.as_bytes()),
             create_revision: created,

@@ -7,7 +7,7 @@ use stentor_invariants::bug;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{IntoBytes, KeyValue, LeaseId, Revision};
-use crate::txn::op::get;
+use crate::txn::get;
 use crate::txn::stm::sets::{Isolation, Sets, Write, pairs_by_key};
 
 /// Handle through which the function of [`Client::stm`](crate::Client::stm) reads and writes in one run of the

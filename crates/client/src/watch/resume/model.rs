@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use stentor_proto::KeyRange as Interval;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use stentor_proto::mvccpb::{Event, KeyValue};
@@ -62,7 +62,7 @@ impl Store {
         restored
     }
 
-    pub(super) fn events(&self, interval: &Interval, revision: i64) -> Vec<Event> {
+    pub(super) fn events(&self, interval: &KeyInterval, revision: i64) -> Vec<Event> {
         let Some(Revision { history, keys }) = self.log.get(revision as usize) else { return Vec::new() };
         let keys = keys.iter().filter(|key| interval.contains(key.as_bytes()));
         keys.map(|key| event(key, revision, *history)).collect()
@@ -93,7 +93,7 @@ pub(super) struct Stream {
 }
 
 struct ServerWatcher {
-    interval: Interval,
+    interval: KeyInterval,
     next: i64,
     fragment: bool,
 }
@@ -130,7 +130,7 @@ impl Stream {
         assert!(create.start_revision != 0, "the client leaves the start to the server");
         let header = self.header(store);
         let denied = create.key == DENIED || !self.token_good;
-        let interval = Interval::from_wire(create.key, create.range_end);
+        let interval = KeyInterval::from_wire(create.key, create.range_end);
         if denied || interval.is_empty() {
             let reason = if denied { PERMISSION_DENIED } else { "mvcc: watcher range is empty" };
             let cancel_reason = reason.to_owned();

@@ -15,11 +15,11 @@ use crate::error::{Error, ErrorKind};
 use crate::keyspace::{KeyRange, Revision};
 use crate::transport::{Backoff, Random};
 use crate::watch::buffer::{Buffer, OptionalItems};
-use crate::watch::item::{WatchEvent, WatchItem};
 use crate::watch::resume::group::Counters;
 use crate::watch::resume::model;
 use crate::watch::resume::model::{DENIED, Store, Stream};
 use crate::watch::resume::progress::ProgressOptions;
+use crate::watch::{WatchEvent, WatchItem};
 
 /// Situations reached by the runs, with counts.
 #[derive(Debug, Default)]

@@ -11,11 +11,11 @@ use tracing::Span;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::fault::OUTDATED_PAUSE;
-use crate::keyspace::{KeyRange, KnownCluster, Revision, revision};
+use crate::keyspace::{KeyRange, KnownCluster, Namespace, Revision, revision};
 use crate::transport::spans;
 use crate::watch::buffer::Buffer;
-use crate::watch::item::{Batch, Interruption, WatchEvent};
 use crate::watch::resume::progress::Progress;
+use crate::watch::{Batch, Interruption, WatchEvent};
 
 /// Id of a watcher within the client. It stays the same on every stream.
 pub(crate) type WatcherId = u64;
@@ -336,7 +336,7 @@ impl Watcher {
     /// Converts an event. Returns `None` for a key outside of the range, which is possible if the range consists of two
     /// intervals.
     fn read(&self, event: mvccpb::Event) -> Option<WatchEvent> {
-        let event = WatchEvent::read(event, self.spec.prev_kv)?;
+        let event = Namespace::default().event(event, self.spec.prev_kv)?;
         self.spec.range.contains(event.kv().key()).then_some(event)
     }
 

@@ -1,11 +1,11 @@
-//! Tracks what a client has seen of the store's history: its cluster and the newest revision.
+//! The vocabulary of all calls, and what a client has seen of the store's history: its cluster and the newest revision.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use stentor_proto::Revision;
+pub use stentor_proto::kv::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
+pub(crate) use stentor_proto::kv::{Namespace, revision};
 
 use crate::error::{Error, Result};
-use crate::keyspace::key_value::revision;
 
 /// Id of the cluster that has answered so far. Unknown until the first answer, and if its servers don't report it.
 /// Revisions of different clusters can't be compared.
@@ -14,7 +14,6 @@ pub(crate) struct KnownCluster(u64);
 
 impl KnownCluster {
     /// Creates an id that was learnt before; 0 if it is unknown.
-    #[cfg(feature = "raw")]
     pub(crate) fn new(id: u64) -> KnownCluster {
         KnownCluster(id)
     }

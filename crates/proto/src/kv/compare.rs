@@ -2,14 +2,15 @@ use std::convert::identity;
 use std::fmt;
 
 use bytes::Bytes;
-use stentor_proto::etcdserverpb::Compare as Wire;
-use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, LeaseId, Namespace, Revision};
+use crate::etcdserverpb::Compare as Wire;
+use crate::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::kv::namespace::Result;
+use crate::kv::{IntoBytes, InvalidKeys, KeyRange, LeaseId, Namespace, Revision};
 
-/// Condition of a [`Txn`](crate::txn::Txn), created by [`key`] or [`each`].
+/// Condition of a transaction, created by [`key`] or [`each`].
 #[derive(Clone, PartialEq)]
+#[must_use = "give it to `when`"]
 pub struct Compare {
     range: KeyRange,
     result: CompareResult,
@@ -124,10 +125,7 @@ impl Compare {
     pub(super) fn to_wire(&self, namespace: &Namespace) -> Result<Wire> {
         let parts = self.range.parts();
         let [part] = parts.as_slice() else {
-            return Err(Error::with(
-                ErrorKind::InvalidArgument,
-                "a segment consists of two ranges: compare them separately",
-            ));
+            return Err(InvalidKeys::Other("a segment consists of two ranges: compare them separately"));
         };
         let (key, range_end) = namespace.to_wire(part)?;
         let target = match &self.with {
@@ -193,7 +191,7 @@ mod tests {
     #[test]
     fn segments_cannot_be_compared() {
         let error = each(KeyRange::segment("a")).exists().to_wire(&Namespace::default()).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::InvalidArgument);
+        assert!(error.to_string().contains("two ranges"), "{error}");
     }
 
     #[test]

@@ -1,9 +1,9 @@
 use std::fmt;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use stentor_proto::{KeyRange as Interval, RangeEnd};
+use bytes::Bytes;
 
-use crate::keyspace::into_bytes::IntoBytes;
+use crate::kv::IntoBytes;
+use crate::{KeyInterval, RangeEnd};
 
 /// Set of keys to list, watch or delete. Cheap to clone.
 ///
@@ -11,46 +11,38 @@ use crate::keyspace::into_bytes::IntoBytes;
 /// that begin with it, or [`segment`](Self::segment) for a key and the keys below it.
 ///
 /// ```
-/// use stentor_client::KeyRange;
+/// # use stentor_proto::kv::KeyRange;
 /// let task = KeyRange::segment("/task/10.0.0.1");
 /// assert!(task.contains("/task/10.0.0.1") && task.contains("/task/10.0.0.1/log"));
 /// assert!(!task.contains("/task/10.0.0.10") && !task.contains("/task/10.0.0.1-old"));
 /// assert!(KeyRange::prefix("/task/10.0.0.1").contains("/task/10.0.0.10"));
-/// ```
-///
-/// A string alone is not accepted, since it could mean a key or a prefix:
-///
-/// ```compile_fail,E0308
-/// # fn example(client: stentor_client::Client) {
-/// client.list("/task/");
-/// # }
 /// ```
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct KeyRange(Kind);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Kind {
-    Interval(Interval),
+    Interval(KeyInterval),
     /// A key and the keys below it. They are not an interval: "-" and "." sort before "/", so the smallest interval
     /// that contains them also contains other keys.
     Segment {
-        key: Interval,
-        below: Interval,
-        both: Interval,
+        key: KeyInterval,
+        below: KeyInterval,
+        both: KeyInterval,
     },
 }
 
 impl KeyRange {
     /// Returns a range with a single key.
     pub fn key(key: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(Interval::key(key.into_bytes())))
+        KeyRange(Kind::Interval(KeyInterval::key(key.into_bytes())))
     }
 
     /// Returns a range with a key and all keys below it, which begin with the key and a slash. A slash at the end of
     /// the key makes no difference. Unlike a [prefix](Self::prefix), the segment `/task/10.0.0.1` does not contain
     /// `/task/10.0.0.10`.
     ///
-    /// A watch requests the smallest interval that contains the segment, and filters out the other keys in the client.
+    /// A watch requests the smallest interval that contains the segment, and filters out the other keys.
     pub fn segment(key: impl IntoBytes) -> KeyRange {
         let key = key.into_bytes();
         KeyRange::at_and_below(match key.strip_suffix(b"/") {
@@ -60,43 +52,40 @@ impl KeyRange {
     }
 
     fn at_and_below(key: Bytes) -> KeyRange {
-        let mut below = BytesMut::with_capacity(key.len() + 1);
-        below.put_slice(&key);
-        below.put_u8(b'/');
-        let below = Interval::prefix(below.freeze());
+        let below = KeyInterval::prefix([&key[..], b"/"].concat());
         if key.is_empty() {
             return KeyRange(Kind::Interval(below));
         }
         let both = match below.end() {
-            RangeEnd::Before(end) => Interval::interval(key.clone(), end.clone()),
-            _ => Interval::from_key(key.clone()),
+            RangeEnd::Before(end) => KeyInterval::interval(key.clone(), end.clone()),
+            _ => KeyInterval::from_key(key.clone()),
         };
-        KeyRange(Kind::Segment { key: Interval::key(key), below, both })
+        KeyRange(Kind::Segment { key: KeyInterval::key(key), below, both })
     }
 
     /// Returns all keys that begin with these bytes. The prefix `/task/10.0.0.1` also contains `/task/10.0.0.10`. To
     /// avoid that, end the prefix with the separator, or use [`segment`](Self::segment).
     pub fn prefix(prefix: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(Interval::prefix(prefix.into_bytes())))
+        KeyRange(Kind::Interval(KeyInterval::prefix(prefix.into_bytes())))
     }
 
     /// Returns the keys from `start` (included) to `end` (excluded). Empty if they are equal.
     ///
-    /// If `end` is below `start`, every call fails with [`InvalidArgument`](crate::ErrorKind::InvalidArgument). That
+    /// If `end` is below `start`, every call fails with `InvalidArgument`. That
     /// includes an empty `end`, which in the protocol can mean that there is no upper end; use
     /// [`from_key`](Self::from_key) for that.
     pub fn interval(start: impl IntoBytes, end: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(Interval::interval(start.into_bytes(), end.into_bytes())))
+        KeyRange(Kind::Interval(KeyInterval::interval(start.into_bytes(), end.into_bytes())))
     }
 
     /// Returns all keys at or above `start`.
     pub fn from_key(start: impl IntoBytes) -> KeyRange {
-        KeyRange(Kind::Interval(Interval::from_key(start.into_bytes())))
+        KeyRange(Kind::Interval(KeyInterval::from_key(start.into_bytes())))
     }
 
     /// Returns the range of all keys.
     pub fn all() -> KeyRange {
-        KeyRange(Kind::Interval(Interval::all()))
+        KeyRange(Kind::Interval(KeyInterval::all()))
     }
 
     /// Returns whether the range contains `key`.
@@ -108,12 +97,13 @@ impl KeyRange {
         }
     }
 
-    pub(crate) fn from_interval(interval: Interval) -> KeyRange {
+    #[doc(hidden)]
+    pub fn from_interval(interval: KeyInterval) -> KeyRange {
         KeyRange(Kind::Interval(interval))
     }
 
     /// Returns the range with its key or interval replaced.
-    pub(crate) fn map<E>(&self, replace: impl Fn(&Interval) -> Result<Interval, E>) -> Result<KeyRange, E> {
+    pub(crate) fn map<E>(&self, replace: impl Fn(&KeyInterval) -> Result<KeyInterval, E>) -> Result<KeyRange, E> {
         match &self.0 {
             Kind::Interval(interval) => Ok(KeyRange(Kind::Interval(replace(interval)?))),
             Kind::Segment { key, .. } => Ok(KeyRange::at_and_below(replace(key)?.start().clone())),
@@ -121,7 +111,8 @@ impl KeyRange {
     }
 
     /// Returns the smallest interval that contains the range.
-    pub(crate) fn covering(&self) -> &Interval {
+    #[doc(hidden)]
+    pub fn covering(&self) -> &KeyInterval {
         match &self.0 {
             Kind::Interval(interval) => interval,
             Kind::Segment { both, .. } => both,
@@ -129,7 +120,8 @@ impl KeyRange {
     }
 
     /// Returns the intervals of which the range consists, in ascending order.
-    pub(crate) fn parts(&self) -> Vec<Interval> {
+    #[doc(hidden)]
+    pub fn parts(&self) -> Vec<KeyInterval> {
         match &self.0 {
             Kind::Interval(interval) => vec![interval.clone()],
             Kind::Segment { key, below, .. } => vec![key.clone(), below.clone()],

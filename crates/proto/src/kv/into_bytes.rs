@@ -5,11 +5,11 @@ use bytes::{Bytes, BytesMut};
 /// Borrowed data is copied, except for [`Bytes`], which are shared. Use them for a large value that is put repeatedly.
 ///
 /// Implement it for your own key type to pass that to every call that takes a key, and to the constructors of
-/// [`KeyRange`](crate::KeyRange):
+/// [`KeyRange`](super::KeyRange):
 ///
-/// ```no_run
+/// ```
+/// # use stentor_proto::kv::{IntoBytes, KeyRange};
 /// use bytes::Bytes;
-/// use stentor_client::{Client, IntoBytes};
 ///
 /// struct Task(u64);
 ///
@@ -19,12 +19,7 @@ use bytes::{Bytes, BytesMut};
 ///     }
 /// }
 ///
-/// # async fn example(client: Client) -> stentor_client::Result<()> {
-/// let task = Task(7);
-/// client.put(&task, "waiting").await?;
-/// client.delete(&task).await?;
-/// # Ok(())
-/// # }
+/// assert!(KeyRange::key(&Task(7)).contains("/task/7"));
 /// ```
 pub trait IntoBytes {
     /// Returns the bytes of the key or value.

@@ -1,18 +1,17 @@
 use std::fmt;
 
 use bytes::Bytes;
-use stentor_proto::KeyRange as Interval;
-use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, LeaseId, Namespace, Revision};
-use crate::txn::Nested;
+use crate::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::etcdserverpb::request_op::Request;
+use crate::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp};
+use crate::kv::namespace::Result;
+use crate::kv::{IntoBytes, InvalidKeys, KeyRange, LeaseId, Namespace, Nested, Revision};
 
-/// Operation of a [`Txn`](crate::txn::Txn), created by [`get`], [`list`], [`put`], [`delete`], [`delete_range`]
-/// or [`nested`](crate::txn::nested).
+/// Operation of a transaction, created by [`get`], [`list`], [`put`], [`delete`], [`delete_range`]
+/// or [`nested`](super::nested()).
 #[derive(Clone, Debug)]
+#[must_use = "give it to `then` or `or_else`"]
 pub struct Op(pub(super) Kind);
 
 #[derive(Clone, Debug)]
@@ -26,60 +25,52 @@ pub(super) enum Kind {
 
 /// Read of one key in a transaction; see [`get`].
 #[derive(Clone)]
+#[must_use = "give it to `then` or `or_else`"]
 pub struct GetOp(RangeRequest);
 
 /// Read of a range in a transaction; see [`list`].
 #[derive(Clone)]
+#[must_use = "give it to `then` or `or_else`"]
 pub struct ListOp {
-    range: KeyRange,
+    pub(super) range: KeyRange,
     pub(super) limit: Option<usize>,
     options: RangeRequest,
 }
 
 /// Put in a transaction; see [`put`].
 #[derive(Clone)]
-pub struct PutOp(pub(crate) PutRequest);
+#[must_use = "give it to `then` or `or_else`"]
+pub struct PutOp(PutRequest);
 
 /// Deletion in a transaction; see [`delete`].
 #[derive(Clone)]
+#[must_use = "give it to `then` or `or_else`"]
 pub struct DeleteOp {
-    range: KeyRange,
+    pub(super) range: KeyRange,
     prev_kv: bool,
 }
 
-/// Reads one key; the result is [`OpResult::Get`](crate::txn::OpResult::Get).
+/// Reads one key; the result is [`OpResult::Get`](super::OpResult::Get).
 pub fn get(key: impl IntoBytes) -> GetOp {
     GetOp(RangeRequest { key: key.into_bytes(), ..RangeRequest::default() })
 }
 
-/// Reads a range in one message; the result is [`OpResult::List`](crate::txn::OpResult::List).
-///
-/// ```no_run
-/// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-/// use stentor_client::KeyRange;
-/// use stentor_client::txn::list;
-///
-/// // Two ranges at the same revision.
-/// let outcome = client.txn().then(list(KeyRange::prefix("/a/"))).then(list(KeyRange::prefix("/b/")).limit(10)).await?;
-/// println!("{:?} {:?}", outcome.results[0].pairs(), outcome.results[1].pairs());
-/// # Ok(())
-/// # }
-/// ```
+/// Reads a range in one message; the result is [`OpResult::List`](super::OpResult::List).
 pub fn list(range: KeyRange) -> ListOp {
     ListOp { range, limit: None, options: RangeRequest::default() }
 }
 
-/// Creates or changes a key; the result is [`OpResult::Put`](crate::txn::OpResult::Put).
+/// Creates or changes a key; the result is [`OpResult::Put`](super::OpResult::Put).
 pub fn put(key: impl IntoBytes, value: impl IntoBytes) -> PutOp {
     PutOp(PutRequest { key: key.into_bytes(), value: value.into_bytes(), ..PutRequest::default() })
 }
 
-/// Deletes a key; the result is [`OpResult::Delete`](crate::txn::OpResult::Delete).
+/// Deletes a key; the result is [`OpResult::Delete`](super::OpResult::Delete).
 pub fn delete(key: impl IntoBytes) -> DeleteOp {
     delete_range(KeyRange::key(key))
 }
 
-/// Deletes a range; the result is [`OpResult::Delete`](crate::txn::OpResult::Delete).
+/// Deletes a range; the result is [`OpResult::Delete`](super::OpResult::Delete).
 pub fn delete_range(range: KeyRange) -> DeleteOp {
     DeleteOp { range, prev_kv: false }
 }
@@ -149,29 +140,20 @@ impl PutOp {
         self
     }
 
-    /// Keeps the current value; see [`Put::ignore_value`](crate::request::Put::ignore_value).
+    /// Keeps the current value, regardless of the given one. The key must exist.
     pub fn ignore_value(mut self) -> Self {
-        ignore_value(&mut self.0);
+        self.0.ignore_value = true;
+        // The server would refuse a request with both.
+        self.0.value = Bytes::new();
         self
     }
 
-    /// Keeps the current lease; see [`Put::ignore_lease`](crate::request::Put::ignore_lease).
+    /// Keeps the current lease. Otherwise, a put without a lease detaches the key from its lease. The key must exist.
     pub fn ignore_lease(mut self) -> Self {
-        ignore_lease(&mut self.0);
+        self.0.ignore_lease = true;
+        self.0.lease = 0;
         self
     }
-}
-
-/// Keeps the current value. Clears the value of the request, since the server would refuse both.
-pub(crate) fn ignore_value(request: &mut PutRequest) {
-    request.ignore_value = true;
-    request.value = Bytes::new();
-}
-
-/// Keeps the current lease. Clears the lease of the request, since the server would refuse both.
-pub(crate) fn ignore_lease(request: &mut PutRequest) {
-    request.ignore_lease = true;
-    request.lease = 0;
 }
 
 impl DeleteOp {
@@ -192,15 +174,6 @@ impl Op {
         }
     }
 
-    /// Returns the number of protocol operations: a segment needs two ranges.
-    pub(super) fn steps(&self) -> usize {
-        match &self.0 {
-            Kind::List(list) => list.range.parts().len(),
-            Kind::Delete(delete) => delete.range.parts().len(),
-            Kind::Get(_) | Kind::Put(_) | Kind::Nested(_) => 1,
-        }
-    }
-
     pub(super) fn to_wire(&self, namespace: &Namespace, steps: &mut Vec<RequestOp>) -> Result<()> {
         let mut add = |request| steps.push(RequestOp { request: Some(request) });
         match &self.0 {
@@ -211,15 +184,15 @@ impl Op {
                 let parts = list.range.parts();
                 if parts.len() > 1 && list.options.sort_order != SortOrder::None as i32 {
                     let text = "a segment is two ranges: each would be in an order of its own";
-                    return Err(Error::with(ErrorKind::InvalidArgument, text));
+                    return Err(InvalidKeys::Other(text));
                 }
+                let limit = list.limit.map_or(0, |limit| i64::try_from(limit).unwrap_or(i64::MAX));
                 for part in parts {
-                    add(Request::RequestRange(list.part(&part, namespace)?));
+                    let (key, range_end) = namespace.to_wire(&part)?;
+                    add(Request::RequestRange(RangeRequest { key, range_end, limit, ..list.options.clone() }));
                 }
             }
-            Kind::Put(PutOp(request)) => {
-                add(Request::RequestPut(PutRequest { key: namespace.key(request.key.clone())?, ..request.clone() }));
-            }
+            Kind::Put(put) => add(Request::RequestPut(namespace.put(put.clone())?)),
             Kind::Delete(delete) => {
                 for part in delete.range.parts() {
                     let (key, range_end) = namespace.to_wire(&part)?;
@@ -227,17 +200,16 @@ impl Op {
                     add(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv }));
                 }
             }
-            Kind::Nested(nested) => add(Request::RequestTxn(nested.to_wire(namespace)?)),
+            Kind::Nested(nested) => add(Request::RequestTxn(namespace.txn(nested)?)),
         }
         Ok(())
     }
 }
 
-impl ListOp {
-    fn part(&self, part: &Interval, namespace: &Namespace) -> Result<RangeRequest> {
-        let (key, range_end) = namespace.to_wire(part)?;
-        let limit = self.limit.map_or(0, |limit| i64::try_from(limit).unwrap_or(i64::MAX));
-        Ok(RangeRequest { key, range_end, limit, ..self.options.clone() })
+impl Namespace {
+    /// Returns the request for a put.
+    pub fn put(&self, PutOp(request): PutOp) -> Result<PutRequest> {
+        Ok(PutRequest { key: self.key(request.key)?, ..request })
     }
 }
 

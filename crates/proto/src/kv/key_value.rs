@@ -1,7 +1,8 @@
 use std::fmt;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use stentor_proto::{Revision, mvccpb};
+use bytes::Bytes;
+
+use crate::{Revision, mvccpb};
 
 /// A key and its value, as of some revision.
 #[derive(Clone, PartialEq, Eq)]
@@ -80,35 +81,23 @@ impl KeyValue {
     /// response.
     ///
     /// Key and value are slices of the message in which they arrived and keep it in memory, up to about 1 MiB for a
-    /// pair of a list. Pairs of a [`Reflector`](crate::Reflector) are already detached.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::KeyRange;
-    ///
-    /// let tasks = client.list(KeyRange::prefix("/task/")).await?;
-    /// let urgent = tasks.pairs().iter().find(|pair| pair.value_str() == Some("urgent"));
-    /// let kept = urgent.map(|pair| pair.detached());
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// pair of a list. Pairs of a reflector are already detached.
     #[must_use]
     pub fn detached(&self) -> KeyValue {
-        let mut own = BytesMut::with_capacity(self.key.len() + self.value.len());
-        own.put_slice(&self.key);
-        own.put_slice(&self.value);
-        let mut value = own.freeze();
+        let mut value = Bytes::from([&self.key[..], &self.value].concat());
         let key = value.split_to(self.key.len());
         KeyValue { key, value, ..*self }
     }
 
     /// Returns the state of a missing key before the put that creates it at `revision`.
-    pub(crate) fn missing(key: Bytes, revision: Revision) -> KeyValue {
+    #[doc(hidden)]
+    pub fn missing(key: Bytes, revision: Revision) -> KeyValue {
         KeyValue { key, value: Bytes::new(), created: revision, modified: revision, version: 0, lease: None }
     }
 
     /// Returns the pair after a put at `revision`, which attaches the key to `lease` or keeps its lease.
-    pub(crate) fn replaced(self, value: Bytes, lease: Option<LeaseId>, revision: Revision) -> KeyValue {
+    #[doc(hidden)]
+    pub fn replaced(self, value: Bytes, lease: Option<LeaseId>, revision: Revision) -> KeyValue {
         KeyValue { value, lease: lease.or(self.lease), modified: revision, version: self.version + 1, ..self }
     }
 
@@ -127,7 +116,8 @@ impl KeyValue {
 }
 
 /// Converts a revision from a server. Negative numbers are invalid and count as 0.
-pub(crate) fn revision(n: i64) -> Revision {
+#[doc(hidden)]
+pub fn revision(n: i64) -> Revision {
     Revision::new(n).unwrap_or(Revision::ZERO)
 }
 

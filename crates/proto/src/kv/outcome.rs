@@ -1,0 +1,149 @@
+use crate::etcdserverpb::response_op::Response;
+use crate::etcdserverpb::{DeleteRangeResponse, ResponseHeader, TxnResponse};
+use crate::kv::op::{Kind, Op};
+use crate::kv::{KeyValue, Namespace, Nested, Revision, revision};
+
+/// Result of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TxnOutcome {
+    /// True if all conditions held and the operations of `then` ran; false if the operations
+    /// of `or_else` ran.
+    pub succeeded: bool,
+    /// Revision of the transaction; if it changed nothing, the current revision of the store.
+    pub revision: Revision,
+    /// Results of the operations that ran, in order.
+    pub results: Vec<OpResult>,
+}
+
+/// Result of one operation of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OpResult {
+    /// The pair, if the key exists.
+    Get(Option<KeyValue>),
+    /// The pairs of a range.
+    List {
+        /// Pairs in key order.
+        pairs: Vec<KeyValue>,
+        /// True if there are more pairs than the limit.
+        more: bool,
+    },
+    /// Previous pair, if it existed and was [requested](super::PutOp::prev_kv).
+    Put(Option<KeyValue>),
+    /// Result of a deletion.
+    Delete {
+        /// Number of deleted keys.
+        count: u64,
+        /// Deleted pairs, if [requested](super::DeleteOp::prev_kv).
+        prev: Vec<KeyValue>,
+    },
+    /// Result of a nested transaction. Its revision is that of the outer one.
+    Txn(TxnOutcome),
+}
+
+/// Result of a deletion.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Deleted {
+    /// Number of deleted keys.
+    pub count: u64,
+    /// Revision of the deletion; if no key was deleted, the current revision of the store.
+    pub revision: Revision,
+    /// The deleted pairs in key order, if `prev_kv` was requested.
+    pub prev: Vec<KeyValue>,
+}
+
+impl TxnOutcome {
+    /// Returns the pair that an operation read or replaced. Operations are counted from 0.
+    pub fn pair(&self, step: usize) -> Option<&KeyValue> {
+        self.results.get(step)?.pair()
+    }
+
+    /// Returns the result of a transaction that consists of one deletion.
+    #[doc(hidden)]
+    pub fn into_deleted(mut self) -> Option<Deleted> {
+        let OpResult::Delete { count, prev } = self.results.pop()? else { return None };
+        Some(Deleted { count, revision: self.revision, prev })
+    }
+}
+
+impl OpResult {
+    /// Returns the first pair that was read, replaced or deleted.
+    pub fn pair(&self) -> Option<&KeyValue> {
+        self.pairs().first()
+    }
+
+    /// Returns the pairs that were read, replaced or deleted.
+    pub fn pairs(&self) -> &[KeyValue] {
+        match self {
+            OpResult::Get(pair) | OpResult::Put(pair) => pair.as_slice(),
+            OpResult::List { pairs, .. } | OpResult::Delete { prev: pairs, .. } => pairs,
+            OpResult::Txn(_) => &[],
+        }
+    }
+}
+
+impl Namespace {
+    /// Converts the response to a deletion.
+    pub fn deleted(&self, answer: DeleteRangeResponse) -> Deleted {
+        Deleted {
+            count: u64::try_from(answer.deleted).unwrap_or(0),
+            revision: revision(answer.header.unwrap_or_default().revision),
+            prev: self.pairs(answer.prev_kvs),
+        }
+    }
+
+    /// Converts the response to a transaction. Returns `None` if it doesn't match the request.
+    pub fn outcome(&self, txn: &Nested, answer: TxnResponse) -> Option<TxnOutcome> {
+        let TxnResponse { header, succeeded, responses } = answer;
+        let branch = if succeeded { &txn.then } else { &txn.or_else };
+        let mut responses = responses.into_iter();
+        let results =
+            branch.iter().map(|op| self.result(op, header, || responses.next()?.response)).collect::<Option<_>>()?;
+        let revision = revision(header.unwrap_or_default().revision);
+        responses.next().is_none().then_some(TxnOutcome { succeeded, revision, results })
+    }
+
+    /// Converts the responses to an operation: one for each part of its range.
+    fn result(
+        &self,
+        op: &Op,
+        header: Option<ResponseHeader>,
+        mut next: impl FnMut() -> Option<Response>,
+    ) -> Option<OpResult> {
+        Some(match (&op.0, next()?) {
+            (Kind::Get(_), Response::ResponseRange(found)) => {
+                OpResult::Get(found.kvs.into_iter().next().map(|pair| self.pair(pair)))
+            }
+            (Kind::List(list), Response::ResponseRange(mut found)) => {
+                for _ in 1..list.range.parts().len() {
+                    let Response::ResponseRange(part) = next()? else { return None };
+                    found.kvs.extend(part.kvs);
+                    found.more |= part.more;
+                }
+                // Applies the limit to the whole range, since each part was requested with the full limit.
+                let limit = list.limit.unwrap_or(usize::MAX);
+                let more = found.more || found.kvs.len() > limit;
+                found.kvs.truncate(limit);
+                OpResult::List { pairs: self.pairs(found.kvs), more }
+            }
+            (Kind::Put(_), Response::ResponsePut(put)) => OpResult::Put(put.prev_kv.map(|pair| self.pair(pair))),
+            (Kind::Delete(delete), Response::ResponseDeleteRange(first)) => {
+                let Deleted { mut count, mut prev, .. } = self.deleted(first);
+                for _ in 1..delete.range.parts().len() {
+                    let Response::ResponseDeleteRange(part) = next()? else { return None };
+                    let part = self.deleted(part);
+                    count += part.count;
+                    prev.extend(part.prev);
+                }
+                OpResult::Delete { count, prev }
+            }
+            // Only the outermost header has the revision.
+            (Kind::Nested(nested), Response::ResponseTxn(answer)) => {
+                OpResult::Txn(self.outcome(nested, TxnResponse { header, ..answer })?)
+            }
+            _ => return None,
+        })
+    }
+}
