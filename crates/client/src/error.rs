@@ -3,7 +3,7 @@
 use std::fmt;
 
 use stentor_proto::kv::InvalidKeys;
-use stentor_proto::{EtcdError, Revision};
+use stentor_proto::{EtcdError, Revision, debug_fields};
 
 use crate::endpoint::{Endpoint, InvalidEndpoint};
 use crate::fault::{Fault, Reaction};
@@ -438,17 +438,13 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-impl fmt::Debug for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Error")
-            .field("kind", &self.0.kind)
-            .field("detail", &self.0.detail)
-            .field("findings", &self.0.findings)
-            .field("endpoint", &self.0.endpoint)
-            .field("attempts", &self.0.attempts)
-            .finish()
-    }
-}
+debug_fields!(Error {
+    kind: 0.kind,
+    detail: 0.detail,
+    findings: 0.findings,
+    endpoint: 0.endpoint,
+    attempts: 0.attempts,
+});
 
 impl std::error::Error for Error {}
 

@@ -10,6 +10,7 @@
 // Show required features on docs.rs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod debug;
 mod duration;
 mod error;
 pub mod kv;

@@ -10,7 +10,7 @@ pub struct KeyInterval {
 }
 
 /// End of a [`KeyInterval`].
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum RangeEnd {
     /// The range contains only its start.
     Single,
@@ -149,16 +149,6 @@ impl fmt::Debug for KeyInterval {
             RangeEnd::Single => write!(f, "\"{start}\""),
             RangeEnd::Before(end) => write!(f, "[\"{start}\", \"{}\")", end.escape_ascii()),
             RangeEnd::Unbounded => write!(f, "[\"{start}\", ..)"),
-        }
-    }
-}
-
-impl fmt::Debug for RangeEnd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RangeEnd::Single => write!(f, "Single"),
-            RangeEnd::Before(end) => write!(f, "Before(\"{}\")", end.escape_ascii()),
-            RangeEnd::Unbounded => write!(f, "Unbounded"),
         }
     }
 }

@@ -1,34 +1,20 @@
 //! `Debug` for messages with passwords and tokens, which must not appear in logs.
 
-use std::fmt::{Debug, Formatter, Result};
-
 use crate::authpb::User;
+use crate::debug_fields;
 use crate::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, AuthenticateResponse,
 };
 #[cfg(feature = "internal")]
 use crate::storagepb::Login;
 
-/// Implements `Debug` for a message without its secret fields.
-macro_rules! hide_secrets {
-    ($($message:ident { $($field:ident),* }),* $(,)?) => {$(
-        impl Debug for $message {
-            fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-                f.debug_struct(stringify!($message))$(.field(stringify!($field), &self.$field))*.finish_non_exhaustive()
-            }
-        }
-    )*};
-}
-
-hide_secrets! {
-    User { name, roles, options },
-    AuthenticateRequest { name },
-    AuthenticateResponse { header },
-    AuthUserAddRequest { name, options },
-    AuthUserChangePasswordRequest { name },
-}
+debug_fields!(User { name, roles, options });
+debug_fields!(AuthenticateRequest { name });
+debug_fields!(AuthenticateResponse { header });
+debug_fields!(AuthUserAddRequest { name, options });
+debug_fields!(AuthUserChangePasswordRequest { name });
 #[cfg(feature = "internal")]
-hide_secrets! { Login { user, auth_revision } }
+debug_fields!(Login { user, auth_revision });
 
 #[cfg(test)]
 mod tests {

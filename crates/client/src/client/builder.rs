@@ -1,9 +1,9 @@
-use std::fmt;
 use std::future::Future;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use stentor_proto::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 
@@ -370,21 +370,17 @@ impl ClientBuilder {
     }
 }
 
-impl fmt::Debug for ClientBuilder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientBuilder")
-            .field("endpoints", &self.endpoints)
-            .field("name", &self.name)
-            .field("credentials", &self.credentials)
-            .field("call_timeout", &self.call_timeout)
-            .field("try_timeout", &self.try_timeout)
-            .field("waits_for_answers", &self.waits_for_answers)
-            .field("connect_timeout", &self.connect_timeout)
-            .field("keep_alive", &self.keep_alive)
-            .field("backoff", &self.backoff)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(ClientBuilder {
+    endpoints,
+    name,
+    credentials,
+    call_timeout,
+    try_timeout,
+    waits_for_answers,
+    connect_timeout,
+    keep_alive,
+    backoff,
+});
 
 #[cfg(test)]
 mod tests {

@@ -10,11 +10,11 @@ mod builder;
 mod endpoints;
 mod status;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{IntoBytes, KeyRange, Namespace, Revision};
@@ -201,8 +201,4 @@ impl Client {
     }
 }
 
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("core", &self.core).field("namespace", &self.namespace).finish()
-    }
-}
+debug_fields!(Client { core, namespace });

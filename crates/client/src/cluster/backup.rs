@@ -1,12 +1,12 @@
 //! Backups.
 
-use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use tonic::{Request, Streaming};
@@ -123,11 +123,4 @@ impl FusedStream for Backup {
     }
 }
 
-impl fmt::Debug for Backup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backup")
-            .field("endpoint", &self.endpoint)
-            .field("remaining", &self.remaining)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Backup { endpoint, remaining });

@@ -1,8 +1,8 @@
 //! Calls about a single member, and alarms.
 
-use std::fmt;
 use std::sync::Arc;
 
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MoveLeaderRequest, StatusRequest,
@@ -274,8 +274,4 @@ impl AlarmKind {
     }
 }
 
-impl fmt::Debug for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Member").field("endpoint", &self.endpoint).finish_non_exhaustive()
-    }
-}
+debug_fields!(Member { endpoint });

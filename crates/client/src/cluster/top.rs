@@ -1,6 +1,5 @@
 //! The prefixes that fill a store.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,7 +20,7 @@ use crate::transport::{Purpose, Retry};
 ///
 /// # Cancel safety
 /// Dropping the future cancels the request, which has no side effects.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "a request is sent when it is awaited"]
 pub struct Top {
     member: Member,
@@ -176,9 +175,3 @@ impl PrefixUsage {
 }
 
 awaitable!(Top::send -> Usage);
-
-impl fmt::Debug for Top {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Top").field("prefix", &self.request.prefix).finish_non_exhaustive()
-    }
-}

@@ -1,10 +1,10 @@
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::stream::{self, SelectAll};
+use stentor_proto::debug_fields;
 use tokio::sync::watch;
 
 use crate::controller::related::{Related, Rerun, Trigger};
@@ -180,12 +180,4 @@ impl From<&Election> for Campaign {
     }
 }
 
-impl<T, S> fmt::Debug for Controller<'_, T, S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Controller")
-            .field("collection", &self.collection)
-            .field("concurrency", &self.concurrency)
-            .field("campaign", &self.campaign)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Controller<'a, T, S> { collection, concurrency, campaign });

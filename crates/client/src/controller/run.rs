@@ -1,5 +1,4 @@
 use std::error::Error as StdError;
-use std::fmt;
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -7,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use stentor_proto::debug_fields;
 use tokio::time::Instant;
 
 use crate::controller::builder::{Controller, OnStart, Reruns, Shutdown};
@@ -106,14 +106,7 @@ impl<S> Context<S> {
     }
 }
 
-impl<S> fmt::Debug for Context<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Context")
-            .field("failures", &self.failures)
-            .field("leadership", &self.leadership)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Context<S> { failures, leadership });
 
 impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     /// Runs the handler for each key, until the [shutdown](Self::shutdown). Deleted keys are ignored.

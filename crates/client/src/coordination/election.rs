@@ -1,7 +1,6 @@
 //! Leader elections.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::Pin;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
+use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
 use crate::client::Client;
@@ -291,23 +291,6 @@ impl Deref for Leadership {
 awaitable!(Campaign::run -> Leadership);
 awaitable!(Observe::start -> Observation);
 
-impl fmt::Debug for Election {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Election").field("name", &self.name).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Campaign {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Campaign")
-            .field("election", &self.election)
-            .field("session", &self.session)
-            .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Observation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Observation").finish_non_exhaustive()
-    }
-}
+debug_fields!(Election { name });
+debug_fields!(Campaign { election, session });
+debug_fields!(Observation {});

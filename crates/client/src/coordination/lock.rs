@@ -1,10 +1,10 @@
 //! Distributed locks.
 
-use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
 use crate::client::Client;
@@ -128,8 +128,4 @@ impl Deref for LockGuard {
 
 awaitable!(Lock::lock -> LockGuard);
 
-impl fmt::Debug for Lock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lock").field("name", &self.name).field("session", &self.session).finish_non_exhaustive()
-    }
-}
+debug_fields!(Lock { name, session });

@@ -1,6 +1,5 @@
 //! Manages a client's own key in a queue, from its creation until it is certain that the key is deleted.
 
-use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -188,11 +187,5 @@ fn lease_lost_if_not_found(error: Error) -> Error {
     match error.kind() {
         ErrorKind::LeaseNotFound => Error::with(ErrorKind::LeaseLost, "the lease doesn't exist"),
         _ => error,
-    }
-}
-
-impl fmt::Debug for QueueKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("QueueKey").field("key", &self.key).field("lease", &self.lease).finish_non_exhaustive()
     }
 }

@@ -1,9 +1,9 @@
 //! Keeps a key in the store for as long as the program runs.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -190,15 +190,6 @@ impl Drop for Registration {
 
 awaitable!(Register::start -> Registration);
 
-impl fmt::Debug for Register {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Values may be secrets.
-        f.debug_struct("Register").field("key", &self.key.key).field("ttl", &self.ttl).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Registration {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Registration").field("key", &self.key).finish_non_exhaustive()
-    }
-}
+// Values may be secrets.
+debug_fields!(Register { key: key.key, ttl });
+debug_fields!(Registration { key });

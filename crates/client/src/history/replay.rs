@@ -1,9 +1,9 @@
-use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_core::{FusedStream, Stream};
+use stentor_proto::debug_fields;
 use stentor_proto::historypb::{ChangesRequest, ChangesResponse, Position, ResolveRequest};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
@@ -117,11 +117,7 @@ impl FusedStream for Replay {
     }
 }
 
-impl fmt::Debug for Replay {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replay").field("since", &self.since).finish_non_exhaustive()
-    }
-}
+debug_fields!(Replay { since });
 
 /// Alternates between reading history and watching.
 struct Task {

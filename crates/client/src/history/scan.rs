@@ -1,9 +1,9 @@
-use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::{FusedStream, Stream};
+use stentor_proto::debug_fields;
 
 use crate::error::Result;
 use crate::history::feed::{Feed, Output};
@@ -95,8 +95,4 @@ impl<T> FusedStream for Scan<T> {
     }
 }
 
-impl<T> fmt::Debug for Scan<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Scan").field("keys_only", &self.keys_only).finish_non_exhaustive()
-    }
-}
+debug_fields!(Scan<T> { keys_only });

@@ -1,5 +1,4 @@
-use std::fmt;
-
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest};
 
 use crate::awaitable::awaitable;
@@ -52,7 +51,7 @@ pub struct Put {
 ///
 /// # Cancel safety
 /// The same as for [`Put`].
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "a write is sent when it is awaited"]
 pub struct PutPrev(Put);
 
@@ -269,32 +268,7 @@ awaitable!(PutPrev::send -> Written);
 awaitable!(Delete::send -> Deleted);
 awaitable!(Compact::send -> ());
 
-impl fmt::Debug for Get {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Get").field("key", &self.request.key).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Put {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Put").field("op", &self.op).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for PutPrev {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PutPrev").field("op", &self.0.op).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Compact {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Compact").field("request", &self.request).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Delete {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Delete").field("range", &self.range).finish_non_exhaustive()
-    }
-}
+debug_fields!(Get { key: request.key });
+debug_fields!(Put { op });
+debug_fields!(Compact { request });
+debug_fields!(Delete { range });

@@ -1,9 +1,9 @@
 //! Writes that are applied only if their key has not changed.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 use tokio::time::Instant;
 
 use crate::awaitable::awaitable;
@@ -217,14 +217,5 @@ async fn swap(
 awaitable!(ConditionalPut::send -> Swap);
 awaitable!(ConditionalDelete::send -> Swap);
 
-impl fmt::Debug for ConditionalPut {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConditionalPut").field("key", &self.key).field("known", &self.known).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for ConditionalDelete {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConditionalDelete").field("key", &self.key).field("known", &self.known).finish_non_exhaustive()
-    }
-}
+debug_fields!(ConditionalPut { key, known });
+debug_fields!(ConditionalDelete { key, known });

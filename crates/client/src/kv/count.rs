@@ -1,5 +1,4 @@
-use std::fmt;
-
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use crate::awaitable::awaitable;
@@ -54,8 +53,4 @@ impl Count {
 
 awaitable!(Count::send -> u64);
 
-impl fmt::Debug for Count {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Count").field("range", &self.range).field("at", &self.at).finish_non_exhaustive()
-    }
-}
+debug_fields!(Count { range, at });

@@ -1,6 +1,6 @@
 use std::cmp::Reverse;
-use std::fmt;
 
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
@@ -228,8 +228,4 @@ fn last_before(revision: Revision) -> i64 {
 
 awaitable!(ListBuilder::read -> Listing);
 
-impl fmt::Debug for ListBuilder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ListBuilder").field("range", &self.options.range).field("at", &self.at).finish_non_exhaustive()
-    }
-}
+debug_fields!(ListBuilder { range: options.range, at });

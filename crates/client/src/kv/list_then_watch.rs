@@ -1,5 +1,3 @@
-use std::fmt;
-
 use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
@@ -19,7 +17,7 @@ use crate::watch::{Watch, WatchBuilder};
 ///
 /// # Cancel safety
 /// Dropping the future cancels the list and the watch.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "nothing is read or watched until it is awaited"]
 pub struct ListThenWatch {
     list: ListBuilder,
@@ -75,9 +73,3 @@ impl ListThenWatch {
 }
 
 awaitable!(ListThenWatch::start -> (Listing, Watch));
-
-impl fmt::Debug for ListThenWatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ListThenWatch").field("list", &self.list).field("watch", &self.watch).finish()
-    }
-}

@@ -1,7 +1,6 @@
 //! Reads a list in pages.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,8 +8,8 @@ use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_core::{FusedStream, Stream};
-use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use stentor_proto::{KeyInterval, debug_fields};
 use tokio::task::JoinHandle;
 use tracing::Instrument as _;
 
@@ -258,8 +257,4 @@ impl Drop for PageTask {
     }
 }
 
-impl fmt::Debug for Pages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pages").field("rest", &self.rest).field("revision", &self.revision()).finish_non_exhaustive()
-    }
-}
+debug_fields!(Pages { rest, revision: point.revision });

@@ -1,9 +1,9 @@
 //! Single calls on leases.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -228,17 +228,8 @@ fn from_seconds(ttl: i64) -> Duration {
 awaitable!(LeaseGrant::send -> Granted);
 awaitable!(TimeToLive::send -> Option<LeaseInfo>);
 
-impl fmt::Debug for LeaseGrant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeaseGrant").field("request", &self.request).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for TimeToLive {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TimeToLive").field("request", &self.request).finish_non_exhaustive()
-    }
-}
+debug_fields!(LeaseGrant { request });
+debug_fields!(TimeToLive { request });
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::{FusedStream, Stream};
+use stentor_proto::debug_fields;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
@@ -276,8 +277,4 @@ impl fmt::Debug for Lease {
     }
 }
 
-impl fmt::Debug for LeaseChanges {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeaseChanges").field("last", &self.last).finish_non_exhaustive()
-    }
-}
+debug_fields!(LeaseChanges { last });

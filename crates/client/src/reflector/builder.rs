@@ -1,5 +1,6 @@
-use std::fmt;
 use std::sync::Arc;
+
+use stentor_proto::debug_fields;
 
 use crate::client::Client;
 use crate::keyspace::{KeyRange, KeyValue};
@@ -129,8 +130,4 @@ impl<V> Clone for ReflectBuilder<V> {
     }
 }
 
-impl<V> fmt::Debug for ReflectBuilder<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReflectBuilder").field("range", &self.options.range).finish_non_exhaustive()
-    }
-}
+debug_fields!(ReflectBuilder<V> { range: options.range });

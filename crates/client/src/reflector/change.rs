@@ -1,4 +1,3 @@
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,6 +6,7 @@ use crate::keyspace::{KeyValue, Revision};
 use crate::reflector::entry::{DecodeError, Pair, Slot};
 
 /// Change of one key in the copy of a [`Reflector`](crate::Reflector).
+#[derive(Debug)]
 #[non_exhaustive]
 pub enum Change<V = KeyValue> {
     /// The key is new.
@@ -33,6 +33,7 @@ pub enum Change<V = KeyValue> {
 }
 
 /// Changes of one revision in the copy of a [`Reflector`](crate::Reflector), or the difference between two revisions.
+#[derive(Debug)]
 pub struct Changes<V = KeyValue> {
     changes: Arc<[Change<V>]>,
     revision: Revision,
@@ -40,6 +41,7 @@ pub struct Changes<V = KeyValue> {
 }
 
 /// Item of a [`Subscription`](crate::Subscription).
+#[derive(Debug)]
 #[non_exhaustive]
 pub enum SubscriptionItem<V = KeyValue> {
     /// The copy has changed.
@@ -177,38 +179,6 @@ impl<V> Clone for SubscriptionItem<V> {
         match self {
             SubscriptionItem::Changes(changes) => SubscriptionItem::Changes(changes.clone()),
             SubscriptionItem::Lagged { changes } => SubscriptionItem::Lagged { changes: *changes },
-        }
-    }
-}
-
-impl<V: fmt::Debug> fmt::Debug for Change<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Change::Added(new) => f.debug_tuple("Added").field(new).finish(),
-            Change::Updated { old, new } => f.debug_struct("Updated").field("old", old).field("new", new).finish(),
-            Change::Removed(old) => f.debug_tuple("Removed").field(old).finish(),
-            Change::Invalid { last_good, error, .. } => {
-                f.debug_struct("Invalid").field("last_good", last_good).field("error", error).finish()
-            }
-        }
-    }
-}
-
-impl<V: fmt::Debug> fmt::Debug for Changes<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Changes")
-            .field("revision", &self.revision)
-            .field("by_difference", &self.by_difference)
-            .field("changes", &self.changes)
-            .finish()
-    }
-}
-
-impl<V: fmt::Debug> fmt::Debug for SubscriptionItem<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            SubscriptionItem::Changes(changes) => changes.fmt(f),
-            SubscriptionItem::Lagged { changes } => f.debug_struct("Lagged").field("changes", changes).finish(),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
 use crate::keyspace::KeyValue;
 
@@ -29,6 +30,7 @@ mod sealed {
 
 /// A pair with its decoded value; see [`ReflectBuilder::decode`](crate::request::ReflectBuilder::decode). It
 /// dereferences to the decoded value.
+#[derive(Debug)]
 pub struct Entry<T> {
     pub(crate) pair: KeyValue,
     pub(crate) value: T,
@@ -161,23 +163,13 @@ impl<T> Entry<T> {
     }
 }
 
-impl<T: fmt::Debug> fmt::Debug for Entry<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entry").field("pair", &self.pair).field("value", &self.value).finish()
-    }
-}
-
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "invalid value of {}: {}", self.pair().key().escape_ascii(), crate::reason::describe(self.reason()))
     }
 }
 
-impl fmt::Debug for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DecodeError").field("pair", &self.0.pair).field("reason", &self.0.reason).finish()
-    }
-}
+debug_fields!(DecodeError { pair: 0.pair, reason: 0.reason });
 
 impl Error for DecodeError {}
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -297,11 +298,7 @@ impl<V> Clone for Reflector<V> {
     }
 }
 
-impl<V: Pair> fmt::Debug for ReflectorWait<'_, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReflectorWait").field("revision", &self.revision).finish_non_exhaustive()
-    }
-}
+debug_fields!(ReflectorWait<'a, V: Pair> { revision });
 
 impl<V: Pair> fmt::Debug for Reflector<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,10 +1,10 @@
 //! The latest value of one key, in a channel of tokio.
 
-use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
 
+use stentor_proto::debug_fields;
 use tokio::sync::watch;
 
 use crate::client::Client;
@@ -125,8 +125,4 @@ impl<V> Clone for Latest<V> {
     }
 }
 
-impl<V> fmt::Debug for Latest<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Latest").field("copy", &self.copy).field("allow_invalid", &self.allow_invalid).finish()
-    }
-}
+debug_fields!(Latest<V> { copy, allow_invalid });

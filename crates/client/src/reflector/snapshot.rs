@@ -1,4 +1,3 @@
-use std::fmt;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
@@ -7,6 +6,7 @@ use crate::reflector::entry::{DecodeError, Pair};
 
 /// The content of a [`Reflector`](crate::Reflector) or a [`Collection`](crate::typed::Collection) at one revision, in key
 /// order.
+#[derive(Debug)]
 pub struct Snapshot<V = KeyValue> {
     entries: Vec<Arc<V>>,
     invalid: Vec<DecodeError>,
@@ -98,15 +98,5 @@ impl<'a, V> IntoIterator for &'a Snapshot<V> {
 impl<V> Clone for Snapshot<V> {
     fn clone(&self) -> Self {
         Snapshot { entries: self.entries.clone(), invalid: self.invalid.clone(), revision: self.revision }
-    }
-}
-
-impl<V: fmt::Debug> fmt::Debug for Snapshot<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Snapshot")
-            .field("revision", &self.revision)
-            .field("entries", &self.entries)
-            .field("invalid", &self.invalid)
-            .finish()
     }
 }

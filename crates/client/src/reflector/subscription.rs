@@ -1,9 +1,9 @@
-use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::{FusedStream, Stream};
+use stentor_proto::debug_fields;
 
 use crate::error::Result;
 use crate::keyspace::KeyValue;
@@ -89,8 +89,4 @@ impl<V: Pair> FusedStream for Subscription<V> {
     }
 }
 
-impl<V: Pair> fmt::Debug for Subscription<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subscription").field("reflector", &self.reflector).finish_non_exhaustive()
-    }
-}
+debug_fields!(Subscription<V: Pair> { reflector });

@@ -40,7 +40,7 @@
 mod fence;
 pub(crate) mod stm;
 
-use std::fmt;
+use stentor_proto::debug_fields;
 
 pub use stentor_proto::kv::{
     Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject, TxnOutcome, delete, delete_range,
@@ -187,8 +187,4 @@ impl Txn {
 
 awaitable!(Txn::send -> TxnOutcome);
 
-impl fmt::Debug for Txn {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Txn").field("body", &self.body).finish_non_exhaustive()
-    }
-}
+debug_fields!(Txn { body });

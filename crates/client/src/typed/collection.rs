@@ -1,7 +1,7 @@
-use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
@@ -372,8 +372,4 @@ impl<T> Clone for Collection<T> {
     }
 }
 
-impl<T> fmt::Debug for Collection<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Collection").field("client", &self.client).field("lease", &self.lease).finish_non_exhaustive()
-    }
-}
+debug_fields!(Collection<T> { client, lease });

@@ -1,6 +1,7 @@
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+
+use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
 use crate::error::{Error, ErrorKind, Result};
@@ -245,12 +246,4 @@ impl WatchBuilder {
 
 awaitable!(WatchBuilder::start -> Watch);
 
-impl fmt::Debug for WatchBuilder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchBuilder")
-            .field("spec", &self.spec)
-            .field("buffer_bytes", &self.buffer_bytes)
-            .field("ready_timeout", &self.ready_timeout)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(WatchBuilder { spec, buffer_bytes, ready_timeout });

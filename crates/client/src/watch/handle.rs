@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::{FusedStream, Stream};
+use stentor_proto::debug_fields;
 
 use crate::error::Result;
 use crate::keyspace::{KeyRange, Revision};
@@ -238,8 +239,4 @@ impl fmt::Debug for WatchControl {
     }
 }
 
-impl fmt::Debug for WatchEvents {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchEvents").field("watch", &self.watch).finish_non_exhaustive()
-    }
-}
+debug_fields!(WatchEvents { watch });

@@ -3,6 +3,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::debug_fields;
 use crate::etcdserverpb::Compare as Wire;
 use crate::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::kv::namespace::Result;
@@ -160,11 +161,7 @@ impl fmt::Debug for Compare {
     }
 }
 
-impl<T> fmt::Debug for Operand<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Operand").field("range", &self.range).finish_non_exhaustive()
-    }
-}
+debug_fields!(Operand<T> { range });
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,6 @@
-use std::fmt;
-
 use bytes::Bytes;
 
+use crate::debug_fields;
 use crate::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::etcdserverpb::request_op::Request;
 use crate::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp};
@@ -43,7 +42,7 @@ pub struct ListOp {
 pub struct PutOp(PutRequest);
 
 /// Deletion in a transaction; see [`delete`].
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "give it to `then` or `or_else`"]
 pub struct DeleteOp {
     pub(super) range: KeyRange,
@@ -225,27 +224,8 @@ macro_rules! op_from {
 
 op_from!(GetOp => Get, ListOp => List, PutOp => Put, DeleteOp => Delete, Nested => Nested);
 
-impl fmt::Debug for GetOp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GetOp").field("key", &self.0.key).finish_non_exhaustive()
-    }
-}
+debug_fields!(GetOp { key: 0.key });
+debug_fields!(ListOp { range });
 
-impl fmt::Debug for ListOp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ListOp").field("range", &self.range).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for PutOp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Values may be secrets.
-        f.debug_struct("PutOp").field("key", &self.0.key).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for DeleteOp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DeleteOp").field("range", &self.range).finish_non_exhaustive()
-    }
-}
+// Values may be secrets.
+debug_fields!(PutOp { key: 0.key });

@@ -10,12 +10,12 @@ mod commit;
 mod sets;
 mod transaction;
 
-use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
@@ -191,12 +191,4 @@ impl<'f, T: Send + 'f> IntoFuture for Stm<'f, T> {
     }
 }
 
-impl<T> fmt::Debug for Stm<'_, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stm")
-            .field("isolation", &self.isolation)
-            .field("prefetch", &self.prefetch)
-            .field("attempts", &self.attempts)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Stm<'a, T> { isolation, prefetch, attempts });
