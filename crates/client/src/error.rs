@@ -263,27 +263,53 @@ impl Error {
         self.0.passes || self.is_retryable() || self.0.kind == ErrorKind::Tls
     }
 
-    /// Converts the failure of the last attempt. `wrote` is true if the call would have changed data.
-    pub(crate) fn from_fault(fault: &Fault, wrote: bool) -> Error {
+    /// Returns whether retrying in the background is pointless. A denied permission may still be granted, and the
+    /// program's source may replace a refused token.
+    pub(crate) fn is_final(&self) -> bool {
+        let is_final = matches!(
+            self.kind(),
+            ErrorKind::InvalidArgument
+                | ErrorKind::Unauthenticated
+                | ErrorKind::Unsupported
+                | ErrorKind::InvalidEndpoint
+                | ErrorKind::Closed
+        );
+        is_final && !self.is_recoverable()
+    }
+
+    /// Converts the failure of the last attempt. If that may have changed data, mark it as [`ambiguous`](Self::ambiguous).
+    pub(crate) fn from_fault(fault: &Fault) -> Error {
+        let local = |kind| Error::with(kind, fault.reason());
         let mut error = match fault {
             Fault::Etcd(etcd) => Error::from_server(kind_of(*etcd), etcd.text()),
             Fault::Dropped => Error::from_server(ErrorKind::Unavailable, fault.reason()),
             Fault::Server { code, message } => Error::from_server(kind_of_code(*code), message.clone()),
-            Fault::NoEndpoint | Fault::InvalidEndpoint(_) => Error::with(ErrorKind::InvalidEndpoint, fault.reason()),
-            Fault::Closed => Error::with(ErrorKind::Closed, fault.reason()),
-            Fault::Name => Error::with(ErrorKind::InvalidArgument, fault.reason()),
+            Fault::NoEndpoint | Fault::InvalidEndpoint(_) => local(ErrorKind::InvalidEndpoint),
+            Fault::Closed => local(ErrorKind::Closed),
+            Fault::Name => local(ErrorKind::InvalidArgument),
             Fault::Unreachable { .. }
             | Fault::Connection { .. }
             | Fault::Credentials { .. }
-            | Fault::OtherCluster { .. } => Error::with(ErrorKind::Unavailable, fault.reason()),
-            Fault::OutdatedPassword => Error::with(ErrorKind::Unauthenticated, fault.reason()),
-            Fault::Tls { .. } | Fault::Untrusted | Fault::Settings(_) => Error::with(ErrorKind::Tls, fault.reason()),
+            | Fault::OtherCluster { .. } => local(ErrorKind::Unavailable),
+            Fault::OutdatedPassword => local(ErrorKind::Unauthenticated),
+            Fault::Tls { .. } | Fault::Untrusted | Fault::Settings(_) => local(ErrorKind::Tls),
             Fault::DeadlineExceeded => Error::new(ErrorKind::DeadlineExceeded),
-            Fault::TooLarge(_) => Error::with(ErrorKind::TooLarge, fault.reason()),
-            Fault::Protocol(_) => Error::with(ErrorKind::Protocol, fault.reason()),
+            Fault::TooLarge(_) => local(ErrorKind::TooLarge),
+            Fault::Protocol(_) => local(ErrorKind::Protocol),
         };
         error.0.passes = matches!(fault.reaction(), Reaction::RetryElsewhere(_) | Reaction::RetryLater);
-        if wrote && fault.may_have_applied() { error.ambiguous() } else { error }
+        error
+    }
+
+    /// Creates the error for a response that violates the protocol.
+    pub(crate) fn unexpected(what: &'static str) -> Error {
+        Error::from_fault(&Fault::Protocol(what))
+    }
+
+    /// Takes the endpoint and the number of attempts from the error that this one explains.
+    pub(crate) fn instead_of(mut self, original: Error) -> Error {
+        self.0.endpoint = original.0.endpoint;
+        self.after(original.0.attempts)
     }
 
     /// Marks the cause as temporary.
@@ -455,12 +481,14 @@ mod tests {
     #[test]
     fn only_writes_with_an_unknown_outcome_are_ambiguous() {
         let broke = Fault::Connection { endpoint: "a:1".into(), reason: "reset".into() };
-        assert_eq!(Error::from_fault(&broke, true).kind(), ErrorKind::Ambiguous);
-        assert_eq!(Error::from_fault(&broke, false).kind(), ErrorKind::Unavailable);
+        assert!(broke.may_have_applied());
+        assert_eq!(Error::from_fault(&broke).kind(), ErrorKind::Unavailable);
         let refused = Fault::Unreachable { endpoint: "a:1".into(), reason: "refused".into() };
-        assert_eq!(Error::from_fault(&refused, true).kind(), ErrorKind::Unavailable);
-        assert_eq!(Error::from_fault(&Fault::DeadlineExceeded, true).kind(), ErrorKind::Ambiguous);
-        assert_eq!(Error::from_fault(&Fault::Etcd(EtcdError::NoSpace), true).kind(), ErrorKind::NoSpace);
+        assert!(!refused.may_have_applied());
+        assert_eq!(Error::from_fault(&refused).kind(), ErrorKind::Unavailable);
+        assert!(Fault::DeadlineExceeded.may_have_applied());
+        assert!(!Fault::Etcd(EtcdError::NoSpace).may_have_applied());
+        assert_eq!(Error::from_fault(&Fault::Etcd(EtcdError::NoSpace)).kind(), ErrorKind::NoSpace);
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub enum HeaderError {
     Damaged(&'static str),
     /// Reading failed.
     #[error("reading the snapshot failed: {0}")]
-    Io(#[source] io::Error),
+    Io(#[from] io::Error),
 }
 
 /// Encodes the header of a snapshot.
@@ -109,11 +109,11 @@ pub fn encode_restore(restore: &Restore) -> Vec<u8> {
 /// # Ok::<(), stentor_proto::snapshot::HeaderError>(())
 /// ```
 pub fn read_restore(reader: &mut (impl io::Read + io::Seek)) -> Result<Option<Restore>, HeaderError> {
-    let begin = reader.stream_position().map_err(HeaderError::Io)?;
+    let begin = reader.stream_position()?;
     let mut magic = Vec::new();
-    reader.by_ref().take(RESTORE_MAGIC.len() as u64).read_to_end(&mut magic).map_err(HeaderError::Io)?;
+    reader.by_ref().take(RESTORE_MAGIC.len() as u64).read_to_end(&mut magic)?;
     if magic != RESTORE_MAGIC {
-        reader.seek(io::SeekFrom::Start(begin)).map_err(HeaderError::Io)?;
+        reader.seek(io::SeekFrom::Start(begin))?;
         return Ok(None);
     }
     decode(&magic, reader).map(Some)

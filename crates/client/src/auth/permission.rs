@@ -1,7 +1,7 @@
 use stentor_proto::KeyInterval;
 use stentor_proto::authpb::{self, permission::Type};
 
-use crate::fault::Fault;
+use crate::error::{Error, Result};
 use crate::keyspace::{KeyRange, Namespace};
 
 /// Operations that a [`Permission`] allows.
@@ -53,12 +53,12 @@ impl Permission {
     }
 
     /// Converts a permission of a response. Returns `None` if it contains no key of the namespace.
-    pub(super) fn read_wire(wire: authpb::Permission, namespace: &Namespace) -> Result<Option<Permission>, Fault> {
+    pub(super) fn read_wire(wire: authpb::Permission, namespace: &Namespace) -> Result<Option<Permission>> {
         let access = match Type::try_from(wire.perm_type) {
             Ok(Type::Read) => Access::Read,
             Ok(Type::Write) => Access::Write,
             Ok(Type::Readwrite) => Access::ReadWrite,
-            Err(_) => return Err(Fault::Protocol("a permission of an unknown type")),
+            Err(_) => return Err(Error::unexpected("a permission of an unknown type")),
         };
         let range = namespace.visible(&KeyInterval::from_wire(wire.key, wire.range_end));
         Ok(range.map(|range| Permission { range: KeyRange::from_interval(range), access }))

@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::{
 
 use crate::auth::permission::Permission;
 use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{ErrorKind, Result};
 use crate::keyspace::KeyRange;
 use crate::transport::{Answered, Purpose, Retry};
 
@@ -18,9 +18,7 @@ impl Client {
     /// Returns [`RoleExists`](ErrorKind::RoleExists), [`InvalidArgument`](ErrorKind::InvalidArgument) if the name is
     /// empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_add(&self, name: impl Into<String>) -> Result<()> {
-        let request = AuthRoleAddRequest { name: name.into() };
-        self.core().write(request).await?;
-        Ok(())
+        self.change(AuthRoleAddRequest { name: name.into() }).await
     }
 
     /// Returns the permissions of a role, in key order. With a [namespace](Self::namespaced), only those for its keys.
@@ -32,8 +30,7 @@ impl Client {
         let request = AuthRoleGetRequest { role: name.into() };
         let Answered { answer, connection, .. } = self.core().call(Purpose::Call, Retry::Always, request).await?;
         let permissions = answer.perm.into_iter().map(|wire| Permission::read_wire(wire, self.namespace()));
-        let permissions = permissions.filter_map(std::result::Result::transpose).collect::<std::result::Result<_, _>>();
-        permissions.map_err(|fault| Error::from_fault(&fault, false).at(&connection.endpoint))
+        permissions.filter_map(Result::transpose).collect::<Result<_>>().map_err(|error| error.at(&connection.endpoint))
     }
 
     /// Returns the names of all roles.
@@ -41,8 +38,7 @@ impl Client {
     /// # Errors
     /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) if the user is no administrator.
     pub async fn role_list(&self) -> Result<Vec<String>> {
-        let answer = self.core().call(Purpose::Call, Retry::Always, AuthRoleListRequest {}).await?.answer;
-        Ok(answer.roles)
+        Ok(self.read(AuthRoleListRequest {}).await?.roles)
     }
 
     /// Deletes a role, and revokes it from all users.
@@ -51,9 +47,7 @@ impl Client {
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) for the role
     /// `root` while authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_delete(&self, name: impl Into<String>) -> Result<()> {
-        let request = AuthRoleDeleteRequest { role: name.into() };
-        self.core().write(request).await?;
-        Ok(())
+        self.change(AuthRoleDeleteRequest { role: name.into() }).await
     }
 
     /// Grants a permission to a role. Replaces the access of an earlier permission for exactly the same range.
@@ -69,7 +63,7 @@ impl Client {
         for range in self.namespace().range(&permission.range)?.parts() {
             let request =
                 AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(permission.access.of(&range)) };
-            self.core().write(request).await?;
+            self.change(request).await?;
         }
         Ok(())
     }
@@ -85,8 +79,8 @@ impl Client {
         for part in self.namespace().range(&range)?.parts() {
             let (key, range_end) = part.to_wire();
             let request = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
-            match self.core().write(request).await {
-                Ok(_) => revoked = true,
+            match self.change(request).await {
+                Ok(()) => revoked = true,
                 // An earlier call may have revoked only one part of a segment.
                 Err(error) if error.kind() == ErrorKind::NotGranted => missing = Some(error),
                 Err(error) => return Err(error),

@@ -9,7 +9,6 @@ use stentor_proto::etcdserverpb::{
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::transport::{Purpose, Retry};
 
 /// Result of [`Client::auth_status`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,8 +59,7 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, authentication may or may not be enabled. The same applies to all changes.
     pub async fn auth_enable(&self) -> Result<()> {
-        self.core().write(AuthEnableRequest {}).await?;
-        Ok(())
+        self.change(AuthEnableRequest {}).await
     }
 
     /// Disables authentication: every client can read and write all keys. Users and roles remain.
@@ -70,8 +68,7 @@ impl Client {
     /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) if the user is no administrator;
     /// [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no answer arrived. The same applies to all changes.
     pub async fn auth_disable(&self) -> Result<()> {
-        self.core().write(AuthDisableRequest {}).await?;
-        Ok(())
+        self.change(AuthDisableRequest {}).await
     }
 
     /// Returns whether authentication is enabled.
@@ -79,7 +76,7 @@ impl Client {
     /// # Errors
     /// Returns [`Unsupported`](ErrorKind::Unsupported) from etcd 3.4, and the errors of a read.
     pub async fn auth_status(&self) -> Result<AuthStatus> {
-        let answer = self.core().call(Purpose::Call, Retry::Always, AuthStatusRequest {}).await?.answer;
+        let answer = self.read(AuthStatusRequest {}).await?;
         Ok(AuthStatus { enabled: answer.enabled, revision: answer.auth_revision })
     }
 
@@ -91,7 +88,7 @@ impl Client {
     /// the password is empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_add(&self, name: impl Into<String>, password: impl Into<String>) -> Result<()> {
         let (name, password) = (given("name", name.into())?, given("password", password.into())?);
-        self.add(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() }).await
+        self.change(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() }).await
     }
 
     /// Adds a user that can't log in with a password, only with a client certificate that has the user's name as its
@@ -101,12 +98,7 @@ impl Client {
     /// Returns the errors of [`user_add`](Self::user_add).
     pub async fn user_add_without_password(&self, name: impl Into<String>) -> Result<()> {
         let (name, options) = (given("name", name.into())?, Some(UserAddOptions { no_password: true }));
-        self.add(AuthUserAddRequest { name, options, ..AuthUserAddRequest::default() }).await
-    }
-
-    async fn add(&self, request: AuthUserAddRequest) -> Result<()> {
-        self.core().write(request).await?;
-        Ok(())
+        self.change(AuthUserAddRequest { name, options, ..AuthUserAddRequest::default() }).await
     }
 
     /// Returns the names of the user's roles.
@@ -116,8 +108,7 @@ impl Client {
     /// client is neither an administrator nor this user.
     pub async fn user_get(&self, name: impl Into<String>) -> Result<Vec<String>> {
         let request = AuthUserGetRequest { name: name.into() };
-        let answer = self.core().call(Purpose::Call, Retry::Always, request).await?.answer;
-        Ok(answer.roles)
+        Ok(self.read(request).await?.roles)
     }
 
     /// Returns the names of all users.
@@ -125,8 +116,7 @@ impl Client {
     /// # Errors
     /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) if the user is no administrator.
     pub async fn user_list(&self) -> Result<Vec<String>> {
-        let answer = self.core().call(Purpose::Call, Retry::Always, AuthUserListRequest {}).await?.answer;
-        Ok(answer.users)
+        Ok(self.read(AuthUserListRequest {}).await?.users)
     }
 
     /// Deletes a user. Its tokens become invalid immediately.
@@ -135,9 +125,7 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) for the user
     /// `root` while authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_delete(&self, name: impl Into<String>) -> Result<()> {
-        let request = AuthUserDeleteRequest { name: name.into() };
-        self.core().write(request).await?;
-        Ok(())
+        self.change(AuthUserDeleteRequest { name: name.into() }).await
     }
 
     /// Changes the password of a user. Its tokens become invalid immediately, and its clients need the new password.
@@ -149,8 +137,7 @@ impl Client {
     pub async fn user_change_password(&self, name: impl Into<String>, password: impl Into<String>) -> Result<()> {
         let (name, password) = (name.into(), given("password", password.into())?);
         let request = AuthUserChangePasswordRequest { name, password, ..AuthUserChangePasswordRequest::default() };
-        self.core().write(request).await?;
-        Ok(())
+        self.change(request).await
     }
 
     /// Grants a role to a user. Has no effect if the user has it already.
@@ -159,9 +146,7 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`RoleNotFound`](ErrorKind::RoleNotFound), and the errors of
     /// [`auth_disable`](Self::auth_disable).
     pub async fn user_grant_role(&self, user: impl Into<String>, role: impl Into<String>) -> Result<()> {
-        let request = AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-        self.core().write(request).await?;
-        Ok(())
+        self.change(AuthUserGrantRoleRequest { user: user.into(), role: role.into() }).await
     }
 
     /// Revokes a role from a user.
@@ -171,9 +156,7 @@ impl Client {
     /// have the role, [`InvalidArgument`](ErrorKind::InvalidArgument) for the role `root` of the user `root` while
     /// authentication is enabled, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_revoke_role(&self, user: impl Into<String>, role: impl Into<String>) -> Result<()> {
-        let request = AuthUserRevokeRoleRequest { name: user.into(), role: role.into() };
-        self.core().write(request).await?;
-        Ok(())
+        self.change(AuthUserRevokeRoleRequest { name: user.into(), role: role.into() }).await
     }
 }
 

@@ -1,4 +1,3 @@
-use std::future::Future;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,7 +11,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
 use crate::keyspace::NewestRevision;
-use crate::reason::Reason;
+use crate::reason::{BoxError, Reason};
 use crate::transport::runtime::Owner;
 use crate::transport::{
     Auth, Backoff, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics, Observer, Pool,
@@ -78,20 +77,8 @@ impl Client {
         I: IntoIterator<Item = S>,
         S: AsRef<str>,
     {
-        ClientBuilder::new(endpoints.into_iter().map(|e| e.as_ref().to_owned()).collect())
-    }
-}
-
-/// Servers close connections that ping more often than every 5 s. 10 s is safe.
-const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Minimum interval of background work.
-const MIN_BACKGROUND_INTERVAL: Duration = Duration::from_millis(100);
-
-impl ClientBuilder {
-    pub(crate) fn new(endpoints: Vec<String>) -> ClientBuilder {
         ClientBuilder {
-            endpoints,
+            endpoints: endpoints.into_iter().map(|endpoint| endpoint.as_ref().to_owned()).collect(),
             name: String::new(),
             credentials: Source::None,
             call_timeout: Some(Duration::from_secs(5)),
@@ -110,7 +97,15 @@ impl ClientBuilder {
             runtime: None,
         }
     }
+}
 
+/// Servers close connections that ping more often than every 5 s. 10 s is safe.
+const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Minimum interval of background work.
+const MIN_BACKGROUND_INTERVAL: Duration = Duration::from_millis(100);
+
+impl ClientBuilder {
     /// Sets the name of the program, for example `billing/1.4`. Stentor shows it to operators in `stentorctl watchers`.
     /// It has no effect on permissions.
     ///
@@ -160,7 +155,7 @@ impl ClientBuilder {
     pub fn credentials_from<F, Fut>(mut self, credentials: F) -> Self
     where
         F: Fn() -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = std::result::Result<Secret, Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+        Fut: Future<Output = std::result::Result<Secret, BoxError>> + Send + 'static,
     {
         self.credentials = Source::Callback(Arc::new(move || Box::pin(credentials())));
         self
@@ -326,7 +321,7 @@ impl ClientBuilder {
     /// files are invalid; [`Unauthenticated`](crate::ErrorKind::Unauthenticated) if the token is not a valid header
     /// value, and [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the [name](Self::name) is not.
     pub fn build(self) -> Result<Client> {
-        let (endpoints, dial) = self.dialling().map_err(|fault| Error::from_fault(&fault, false))?;
+        let (endpoints, dial) = self.dialling().map_err(|fault| Error::from_fault(&fault))?;
         let mut random = Random::seeded(self.seed.unwrap_or_else(Random::seed_of_system));
         let (backoff, try_timeout, observer) = (self.backoff, self.try_timeout, self.observer);
         let owner = Owner::new(self.runtime).map_err(|error| {

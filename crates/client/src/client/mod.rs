@@ -19,7 +19,7 @@ use stentor_proto::debug_fields;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{IntoBytes, KeyRange, Namespace, Revision};
 use crate::reason::Reason;
-use crate::transport::{Core, bounded, runtime};
+use crate::transport::{Core, Purpose, Retry, Unary, bounded, runtime};
 use crate::watch::{LazyHub, WatchBuilder};
 
 pub use builder::ClientBuilder;
@@ -187,6 +187,16 @@ impl Client {
 
     pub(crate) fn core(&self) -> &Core {
         &self.core
+    }
+
+    /// Runs a small call that may be repeated.
+    pub(crate) async fn read<Q: Unary>(&self, request: Q) -> Result<Q::Answer> {
+        Ok(self.core.call(Purpose::Call, Retry::Always, request).await?.answer)
+    }
+
+    /// Runs a call that must not be applied twice, and whose answer only confirms it.
+    pub(crate) async fn change(&self, request: impl Unary) -> Result<()> {
+        self.core.write(request).await.map(drop)
     }
 
     /// Returns a client whose transactions write only while a key of the store has this creation revision.

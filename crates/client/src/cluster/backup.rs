@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
@@ -71,7 +72,7 @@ fn verified(
     endpoint: Endpoint,
 ) -> impl Stream<Item = Result<SnapshotResponse>> {
     try_stream! {
-        let failed = |fault| Error::from_fault(&fault, false).at(&endpoint);
+        let failed = |fault| Error::from_fault(&fault).at(&endpoint);
         let broken = |status| failed(Fault::from_status(&status, endpoint.as_str()));
         let (mut sum, mut is_whole) = (Checksum::default(), false);
         while let Some(chunk) = chunks.message().await.map_err(broken)? {
@@ -95,7 +96,7 @@ impl Backup {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Bytes>> {
-        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the number of remaining bytes, as reported with the last chunk.

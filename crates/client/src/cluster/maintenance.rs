@@ -148,7 +148,7 @@ impl Client {
     }
 
     async fn alarm(&self, request: AlarmRequest) -> Result<Vec<Alarm>> {
-        let answer = self.core().call(Purpose::Call, Retry::Always, request).await?.answer;
+        let answer = self.read(request).await?;
         Ok(answer.alarms.into_iter().map(Alarm::read).collect())
     }
 }

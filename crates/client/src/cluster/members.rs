@@ -9,8 +9,7 @@ use stentor_proto::etcdserverpb::{
 use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::fault::Fault;
-use crate::transport::{Answered, Purpose, Retry};
+use crate::transport::Answered;
 
 /// Id of a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -148,7 +147,7 @@ impl MemberList {
 
     async fn send(self) -> Result<Vec<MemberInfo>> {
         let request = MemberListRequest { linearizable: self.linearizable };
-        let answer = self.client.core().call(Purpose::Call, Retry::Always, request).await?.answer;
+        let answer = self.client.read(request).await?;
         Ok(infos(answer.members))
     }
 }
@@ -164,8 +163,9 @@ impl MemberAdd {
     async fn send(self) -> Result<MemberAdded> {
         let Answered { answer, connection, .. } = self.client.core().write(self.request).await?;
         let Some(member) = answer.member else {
-            let fault = Fault::Protocol("the response doesn't contain the added member");
-            return Err(Error::from_fault(&fault, true).at(&connection.endpoint));
+            return Err(Error::unexpected("the response doesn't contain the added member")
+                .ambiguous()
+                .at(&connection.endpoint));
         };
         Ok(MemberAdded { member: MemberInfo::read(member), members: infos(answer.members) })
     }

@@ -1,8 +1,7 @@
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use futures_util::stream::{self, SelectAll};
 use stentor_proto::debug_fields;
 use tokio::sync::watch;
@@ -32,13 +31,13 @@ pub struct Controller<'a, T, S = ()> {
 
 /// Function that is called before the first run.
 pub(super) type OnStart<'a, T, S> = Box<dyn Fn(Snapshot<Entry<T>>, Context<S>) -> Started<'a> + Send + Sync + 'a>;
-type Started<'a> = Pin<Box<dyn Future<Output = Result<(), BoxError>> + Send + 'a>>;
+type Started<'a> = BoxFuture<'a, Result<(), BoxError>>;
 
 /// Has an item whenever keys should be run again.
 pub(super) type Reruns<'a> = SelectAll<Trigger<'a>>;
 
 /// Completes when the controller should end.
-pub(super) type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(super) type Shutdown = BoxFuture<'static, ()>;
 
 /// Default number of concurrent runs.
 const CONCURRENCY: usize = 8;
@@ -120,7 +119,7 @@ impl<'a, T, S> Controller<'a, T, S> {
     where
         F: FnOnce(Snapshot<Entry<T>>, Context<S>) -> R + Clone + Send + Sync + 'a,
         R: Future<Output = Result<(), E>> + Send + 'a,
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+        E: Into<BoxError>,
     {
         self.on_start = Some(Box::new(move |keys, context| {
             let started = start.clone()(keys, context);

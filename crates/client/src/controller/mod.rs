@@ -66,17 +66,17 @@
 //!     host: String,
 //! }
 //!
-//! struct State {
+//! struct Outputs {
 //!     routes: Collection<String>,
 //! }
 //!
-//! async fn route(site: Arc<Entry<Site>>, context: Context<State>) -> Result<Next> {
+//! async fn route(site: Arc<Entry<Site>>, context: Context<Outputs>) -> Result<Next> {
 //!     let routes = context.fenced(&context.state().routes)?;
 //!     routes.put(site.key(), &format!("http://{}", site.host)).await?;
 //!     Ok(Next::on_change())
 //! }
 //!
-//! async fn clean_up(site: Arc<Entry<Site>>, context: Context<State>) -> Result<()> {
+//! async fn clean_up(site: Arc<Entry<Site>>, context: Context<Outputs>) -> Result<()> {
 //!     context.fenced(&context.state().routes)?.delete(site.key()).await?;
 //!     Ok(())
 //! }
@@ -88,7 +88,7 @@
 //!     .controller()
 //!     .while_leading(&client.election("/leader/routes"))
 //!     .owns(&routes)
-//!     .with_state(State { routes })
+//!     .with_state(Outputs { routes })
 //!     .run_with_cleanup(route, clean_up)
 //!     .await
 //! # }

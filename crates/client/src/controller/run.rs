@@ -1,5 +1,3 @@
-use std::error::Error as StdError;
-use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -9,6 +7,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use stentor_proto::debug_fields;
 use tokio::time::Instant;
 
+use crate::controller::RunResult;
 use crate::controller::builder::{Controller, OnStart, Reruns, Shutdown};
 use crate::controller::related::{Related, Rerun};
 use crate::controller::schedule::{Outcome, Run, Schedule};
@@ -142,7 +141,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     where
         H: FnOnce(Arc<Entry<T>>, Context<S>) -> R + Clone + Send + Sync,
         R: Future<Output = std::result::Result<Next, E>> + Send,
-        E: Into<Box<dyn StdError + Send + Sync>>,
+        E: Into<BoxError>,
     {
         self.run_with_cleanup(handler, |_, _| std::future::ready(Ok::<(), Error>(())))
     }
@@ -160,10 +159,10 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     where
         H: FnOnce(Arc<Entry<T>>, Context<S>) -> R + Clone + Send + Sync,
         R: Future<Output = std::result::Result<Next, E>> + Send,
-        E: Into<Box<dyn StdError + Send + Sync>>,
+        E: Into<BoxError>,
         C: FnOnce(Arc<Entry<T>>, Context<S>) -> D + Clone + Send + Sync,
         D: Future<Output = std::result::Result<(), F>> + Send,
-        F: Into<Box<dyn StdError + Send + Sync>>,
+        F: Into<BoxError>,
     {
         async move {
             let (handler, cleanup) = (&handler, &cleanup);
@@ -445,11 +444,7 @@ fn apply<T: Send + Sync + 'static>(schedule: &mut Schedule<Arc<Entry<T>>>, chang
 }
 
 /// Waits for a run, and logs its error.
-async fn outcome(
-    run: impl Future<Output = std::result::Result<Next, BoxError>>,
-    key: impl FnOnce() -> String,
-    failures: u32,
-) -> Outcome {
+async fn outcome(run: impl Future<Output = RunResult>, key: impl FnOnce() -> String, failures: u32) -> Outcome {
     let error = match caught(run).await {
         Ok(Ok(Next(None))) => return Outcome::Done,
         Ok(Ok(Next(Some(pause)))) => return Outcome::Again(pause),

@@ -56,6 +56,17 @@ enum Phase {
     },
 }
 
+/// How the schedule has learnt of a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Found {
+    /// It existed at the beginning of a term, so an earlier process or another leader may have handled it.
+    Listed,
+    /// It was created during this term, and no handler has seen it.
+    Created,
+    /// It was handled in an earlier term, and is missing now.
+    Deleted,
+}
+
 /// A run that must be started now.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Run<V> {
@@ -101,10 +112,9 @@ impl<V: Clone> Schedule<V> {
         let content: Vec<_> = content.into_iter().collect();
         content.iter().for_each(|(key, _)| drop(before.remove(key)));
         for (key, slot) in before.into_iter().filter(|(_, slot)| slot.handled) {
-            self.insert(key, slot.value, false, true);
+            self.insert(key, slot.value, Found::Deleted);
         }
-        // An earlier process or another leader may have handled them.
-        content.into_iter().for_each(|(key, value)| self.insert(key, value, true, true));
+        content.into_iter().for_each(|(key, value)| self.insert(key, value, Found::Listed));
     }
 
     /// Records a new key or value.
@@ -114,7 +124,7 @@ impl<V: Clone> Schedule<V> {
                 (slot.value, slot.exists) = (value, true);
                 self.wake_up(&key, now);
             }
-            None => self.insert(key, value, true, false),
+            None => self.insert(key, value, Found::Created),
         }
     }
 
@@ -197,7 +207,9 @@ impl<V: Clone> Schedule<V> {
         self.waiting.first().map(|(until, _)| *until)
     }
 
-    fn insert(&mut self, key: Bytes, value: V, exists: bool, handled: bool) {
+    fn insert(&mut self, key: Bytes, value: V, found: Found) {
+        let exists = found != Found::Deleted;
+        let handled = found != Found::Created;
         let slot = Slot { value, exists, handled, phase: Phase::Idle, failures: 0, pauses: None };
         self.keys.insert(key.clone(), slot);
         self.make_ready(&key);

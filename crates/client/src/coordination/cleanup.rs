@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{KeyRange, LeaseId, Revision};
 use crate::lease::Claims;
-use crate::txn::{Nested, Txn, TxnAnswer, delete, get, key};
+use crate::txn::{TxnAnswer, delete, get, key};
 
 /// Maximum time for which a request without an answer may still take effect. Servers give up after some seconds (etcd
 /// after 7 by default), but operating systems keep sending the data of a closed connection for about 100 s.
@@ -46,9 +46,9 @@ impl Cleanup {
             }
         };
         let unchanged = key(&self.key).create_revision().eq(created);
-        let body = Nested::default().when(unchanged).then(delete(&self.key));
+        let txn = self.client.txn().when(unchanged).then(delete(&self.key));
         // Retried if no answer arrives. The key is gone afterwards, whichever attempt deleted it.
-        let TxnAnswer { outcome, maybe_applied_before, .. } = Txn::of(&self.client, body).send_guarded().await?;
+        let TxnAnswer { outcome, maybe_applied_before, .. } = txn.send_guarded().await?;
         Ok(Deletion { by_us: outcome.succeeded || maybe_applied_before, at: outcome.revision })
     }
 

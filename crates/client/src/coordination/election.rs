@@ -1,7 +1,6 @@
 //! Leader elections.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -10,6 +9,7 @@ use std::time::Duration;
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
@@ -21,7 +21,7 @@ use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
 use crate::lease::Lease;
 use crate::reflector::{Snapshot, Subscription, SubscriptionItem};
 use crate::transport::runtime;
-use crate::txn::{OpResult, list, put};
+use crate::txn::{list, put};
 
 /// Leader election; see [`Client::election`]. Cheap to clone.
 #[derive(Clone)]
@@ -119,10 +119,7 @@ impl Election {
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn leader(&self) -> Result<Option<KeyValue>> {
         let outcome = self.client.txn().then(list(self.candidates()).oldest_first().limit(1)).await?;
-        match outcome.results.into_iter().next() {
-            Some(OpResult::List { pairs, .. }) => Ok(pairs.into_iter().next()),
-            _ => Err(Error::new(ErrorKind::Protocol)),
-        }
+        Ok(outcome.pair(0).cloned())
     }
 
     /// Observes the leader and its changes.
@@ -153,13 +150,13 @@ impl Campaign {
     /// can't be replaced: [`lead`](Self::lead) and a controller then end with [`LeaseLost`](ErrorKind::LeaseLost). By
     /// default, each candidacy creates its own lease.
     pub fn lease(mut self, lease: &Lease) -> Self {
-        self.session.lease(lease);
+        self.session.given = Some(lease.clone());
         self
     }
 
     /// Sets the TTL of the lease created for the candidacy; see [`Lock::ttl`](crate::request::Lock::ttl).
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.session.ttl(ttl);
+        self.session.ttl = ttl;
         self
     }
 
@@ -222,7 +219,7 @@ impl Observation {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Option<KeyValue>>> {
-        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+        StreamExt::next(self).await
     }
 }
 

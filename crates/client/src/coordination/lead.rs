@@ -1,6 +1,5 @@
 //! Leads whenever the election is won, for tasks that campaign again after a loss.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -146,16 +145,7 @@ impl Drop for Term {
 
 /// Returns whether an error of a candidacy can't resolve itself, unlike, for example, a full disk.
 pub(crate) fn is_final(error: &Error) -> bool {
-    let is_final = matches!(
-        error.kind(),
-        ErrorKind::PermissionDenied
-            | ErrorKind::Unauthenticated
-            | ErrorKind::InvalidArgument
-            | ErrorKind::InvalidEndpoint
-            | ErrorKind::Unsupported
-            | ErrorKind::Closed
-    );
-    is_final && !error.is_recoverable()
+    error.is_final() || (error.kind() == ErrorKind::PermissionDenied && !error.is_recoverable())
 }
 
 /// Returns whether another call of the program's function may succeed, here or in another program.

@@ -10,6 +10,7 @@ use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::coordination::ownership::Ownership;
 use crate::coordination::queue::Session;
+use crate::coordination::queue_key::Wait;
 use crate::error::Result;
 use crate::keyspace::IntoBytes;
 use crate::lease::Lease;
@@ -73,14 +74,14 @@ impl Lock {
     ///
     /// Locks with the same name and lease exclude each other, but are not acquired in order.
     pub fn lease(mut self, lease: &Lease) -> Self {
-        self.session.lease(lease);
+        self.session.given = Some(lease.clone());
         self
     }
 
     /// Sets the TTL of the lease created for the lock, which is how long others wait if the holder dies; 10 s by
     /// default.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.session.ttl(ttl);
+        self.session.ttl = ttl;
         self
     }
 
@@ -93,7 +94,7 @@ impl Lock {
     /// See [`Lock`].
     pub async fn try_lock(self) -> Result<Option<LockGuard>> {
         let Lock { client, name, session } = self;
-        let entry = Ownership::try_acquire(&client, &name, session).await?;
+        let entry = Ownership::enter(&client, &name, session, Bytes::new(), Wait::Never).await?;
         Ok(entry.map(LockGuard))
     }
 

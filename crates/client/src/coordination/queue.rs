@@ -1,7 +1,7 @@
 //! Queue shared by locks and elections: keys below a prefix, one for each waiting lease. The oldest key is first in the
 //! queue. The layout is that of etcd's own clients, so all of them can share a queue.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use stentor_invariants::bug;
 use tokio::sync::oneshot;
 use tokio::time::Duration;
@@ -9,7 +9,7 @@ use tokio::time::Duration;
 use crate::client::Client;
 use crate::coordination::loss::{can_retry, key_deleted};
 use crate::coordination::ownership::Ownership;
-use crate::coordination::queue_key::{Created, QueueKey, Wait};
+use crate::coordination::queue_key::{QueueKey, Wait};
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{KeyRange, Revision};
 use crate::lease::{Lease, LeaseLoss, LeaseState};
@@ -22,8 +22,9 @@ const TTL: Duration = Duration::from_secs(10);
 /// Lease to which the key is attached.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
-    given: Option<Lease>,
-    ttl: Duration,
+    /// Lease of the program. Without it, one with this TTL is created.
+    pub(super) given: Option<Lease>,
+    pub(super) ttl: Duration,
 }
 
 impl Default for Session {
@@ -33,28 +34,9 @@ impl Default for Session {
 }
 
 impl Session {
-    pub(super) fn lease(&mut self, lease: &Lease) {
-        self.given = Some(lease.clone());
-    }
-
-    pub(super) fn ttl(&mut self, ttl: Duration) {
-        self.ttl = ttl;
-    }
-
     /// Returns whether no further session can be opened, since the lease that the program supplied is lost.
     pub(super) fn is_over(&self) -> bool {
         self.given.as_ref().is_some_and(|lease| matches!(lease.state(), LeaseState::Lost(_)))
-    }
-
-    /// Returns the lease, and whether it was created for this session.
-    async fn open(self, client: &Client) -> Result<(Lease, bool)> {
-        match self.given {
-            Some(lease) => match lease.state() {
-                LeaseState::Lost(loss) => Err(lease_lost(loss)),
-                LeaseState::Alive { .. } | LeaseState::Doubtful => Ok((lease, false)),
-            },
-            None => Ok((client.lease(self.ttl).await?, true)),
-        }
     }
 }
 
@@ -69,12 +51,8 @@ impl Ownership {
         Ok(entry)
     }
 
-    /// Like [`acquire`](Self::acquire), but returns `None` if the queue is not empty.
-    pub(super) async fn try_acquire(client: &Client, name: &Bytes, session: Session) -> Result<Option<Ownership>> {
-        Ownership::enter(client, name, session, Bytes::new(), Wait::Never).await
-    }
-
-    async fn enter(
+    /// Like [`acquire`](Self::acquire). With [`Wait::Never`], returns `None` if the queue is not empty.
+    pub(super) async fn enter(
         client: &Client,
         name: &Bytes,
         session: Session,
@@ -94,7 +72,14 @@ impl Ownership {
         value: Bytes,
         wait: Wait,
     ) -> Result<Option<Ownership>> {
-        let (lease, owns_lease) = session.open(client).await?;
+        let owns_lease = session.given.is_none();
+        let lease = match session.given {
+            Some(lease) => match lease.state() {
+                LeaseState::Lost(loss) => return Err(lease_lost(loss)),
+                LeaseState::Alive { .. } | LeaseState::Doubtful => lease,
+            },
+            None => client.lease(session.ttl).await?,
+        };
         let lost = lease.lost();
         let acquire = async {
             let Some((entry, is_first)) = join(client, name, (lease, owns_lease), value, wait).await? else {
@@ -197,18 +182,13 @@ async fn join(
     let (sender, receiver) = oneshot::channel();
     let key = QueueKey::new(client.clone(), key, (lease, owns_lease), claim);
     let queue = KeyRange::prefix(prefix);
-    let task_queue = queue.clone();
-    client.core().runtime().spawn(async move { sender.send(key.create(&task_queue, value, wait).await).ok() });
-    let created = receiver.await.map_err(|_| Error::new(ErrorKind::Closed))??;
-    Ok(created.map(|Created { key, revision, is_first }| (Ownership { key, queue, created: revision }, is_first)))
+    client.core().runtime().spawn(async move { sender.send(key.create(queue, value, wait).await).ok() });
+    receiver.await.map_err(|_| Error::new(ErrorKind::Closed))?
 }
 
 /// Returns the common prefix of a queue's keys.
 pub(super) fn prefix(name: &Bytes) -> Bytes {
-    let mut prefix = BytesMut::with_capacity(name.len() + 1);
-    prefix.put_slice(name);
-    prefix.put_u8(b'/');
-    prefix.freeze()
+    [&name[..], b"/"].concat().into()
 }
 
 fn lease_lost(loss: LeaseLoss) -> Error {

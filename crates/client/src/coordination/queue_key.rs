@@ -6,12 +6,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::client::Client;
+use crate::coordination::Ownership;
 use crate::coordination::cleanup::{Cleanup, MAX_REQUEST_DELAY};
 use crate::error::{Error, ErrorKind, Result};
-use crate::fault::Fault;
 use crate::keyspace::{KeyRange, KeyValue, Revision};
 use crate::lease::{Claim, Lease};
-use crate::txn::{Nested, Txn, TxnAnswer, each, get, key, list, put};
+use crate::txn::{TxnAnswer, each, get, key, list, put};
 
 /// Behaviour if the queue is not empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,34 +46,34 @@ struct PendingCleanup {
     delayed_until: Option<Instant>,
 }
 
-/// Result of [`QueueKey::create`].
-pub(super) struct Created {
-    pub(super) key: QueueKey,
-    pub(super) revision: Revision,
-    /// True if the key is the first of the queue.
-    pub(super) is_first: bool,
-}
-
 impl QueueKey {
     pub(super) fn new(client: Client, key: Bytes, (lease, owns_lease): (Lease, bool), claim: Claim) -> QueueKey {
         let cleanup = Mutex::new(PendingCleanup { claim: Some(claim), ..PendingCleanup::default() });
         QueueKey { client, key, lease, owns_lease, created: None, cleanup }
     }
 
-    /// Creates the key, unless the queue is occupied and the caller doesn't want to wait.
-    pub(super) async fn create(mut self, queue: &KeyRange, value: Bytes, wait: Wait) -> Result<Option<Created>> {
+    /// Creates the key, unless the queue is occupied and the caller doesn't want to wait. Also returns whether it is the
+    /// first of the queue.
+    pub(super) async fn create(
+        mut self,
+        queue: KeyRange,
+        value: Bytes,
+        wait: Wait,
+    ) -> Result<Option<(Ownership, bool)>> {
         let free = match wait {
             Wait::ForTurn => key(&self.key).is_missing(),
             Wait::Never => each(queue.clone()).is_missing(),
         };
         let oldest = list(queue.clone()).oldest_first().limit(1).keys_only();
-        let body = Nested::default()
+        let txn = self
+            .client
+            .txn()
             .when(free)
             .then(put(&self.key, &value).lease(&self.lease))
             .then(oldest.clone())
             .or_else(get(&self.key))
             .or_else(oldest);
-        let sent = Txn::of(&self.client, body).send_guarded().await;
+        let sent = txn.send_guarded().await;
         if sent.as_ref().map_or_else(Error::may_have_applied, |answer| answer.maybe_applied_before) {
             // The key is missing again after it is deleted, so a delayed request could create it.
             self.pending_cleanup().delayed_until = Some(Instant::now() + MAX_REQUEST_DELAY);
@@ -93,13 +93,12 @@ impl QueueKey {
                 return Ok(None);
             }
             None => {
-                return Err(Error::from_fault(&Fault::Protocol("the response contradicts itself about a key"), true)
-                    .at(&endpoint));
+                return Err(Error::unexpected("the response contradicts itself about a key").ambiguous().at(&endpoint));
             }
         };
         self.created = Some(created);
         let is_first = outcome.pair(1).is_some_and(|oldest| oldest.create_revision() == created);
-        Ok(Some(Created { key: self, revision: created, is_first }))
+        Ok(Some((Ownership { key: self, queue, created }, is_first)))
     }
 
     /// Takes over an existing key that was put under the same lease.

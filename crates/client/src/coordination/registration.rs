@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_proto::debug_fields;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::awaitable::awaitable;
 use crate::client::Client;
@@ -29,7 +29,9 @@ const TTL: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 #[must_use = "a key is registered when it is awaited"]
 pub struct Register {
-    key: Registered,
+    client: Client,
+    key: Bytes,
+    value: Bytes,
     ttl: Duration,
 }
 
@@ -38,15 +40,9 @@ pub struct Register {
 #[must_use = "a registration that is dropped ends"]
 pub struct Registration {
     key: Bytes,
-    close: Option<oneshot::Sender<()>>,
-    task: JoinHandle<Result<()>>,
-}
-
-#[derive(Clone)]
-struct Registered {
-    client: Client,
-    key: Bytes,
-    value: Bytes,
+    /// Aborting it drops the lease, which is then revoked.
+    task: AbortOnDropHandle<Result<()>>,
+    close: oneshot::Sender<()>,
 }
 
 impl Client {
@@ -70,8 +66,7 @@ impl Client {
     ///
     /// The crate `stentor-discovery` connects gRPC clients to all registered instances of a service.
     pub fn register(&self, key: impl IntoBytes, value: impl IntoBytes) -> Register {
-        let key = Registered { client: self.clone(), key: key.into_bytes(), value: value.into_bytes() };
-        Register { key, ttl: TTL }
+        Register { client: self.clone(), key: key.into_bytes(), value: value.into_bytes(), ttl: TTL }
     }
 }
 
@@ -83,13 +78,11 @@ impl Register {
     }
 
     async fn start(self) -> Result<Registration> {
-        let Register { key, ttl } = self;
-        let lease = key.client.lease(ttl).await?;
-        let written = key.client.put(&key.key, &key.value).lease(&lease).await?;
+        let lease = self.client.lease(self.ttl).await?;
+        let written = self.client.put(&self.key, &self.value).lease(&lease).await?;
         let (close, closed) = oneshot::channel();
-        let name = key.key.clone();
-        let task = key.client.core().runtime().clone().spawn(key.keep(lease, written, closed));
-        Ok(Registration { key: name, close: Some(close), task })
+        let task = self.client.core().runtime().spawn(self.clone().keep(lease, written, closed));
+        Ok(Registration { key: self.key, task: AbortOnDropHandle::new(task), close })
     }
 }
 
@@ -106,17 +99,14 @@ impl Registration {
     ///
     /// # Cancel safety
     /// If the future is dropped, the key is deleted in the background.
-    pub async fn close(mut self) -> Result<()> {
+    pub async fn close(self) -> Result<()> {
         // The task has ended if the client was closed.
-        self.close.take().map(|close| close.send(()).ok());
-        match (&mut self.task).await {
-            Ok(closed) => closed,
-            Err(_) => Err(Error::new(ErrorKind::Closed)),
-        }
+        self.close.send(()).ok();
+        self.task.await.map_err(|_| Error::new(ErrorKind::Closed))?
     }
 }
 
-impl Registered {
+impl Register {
     /// Keeps the key in the store until `closed`, or until the client is closed.
     async fn keep(self, mut lease: Lease, mut seen: Revision, mut closed: oneshot::Receiver<()>) -> Result<()> {
         let mut pauses = Backoff::default().start();
@@ -181,15 +171,8 @@ impl Registered {
     }
 }
 
-impl Drop for Registration {
-    fn drop(&mut self) {
-        // Drops the lease, which is then revoked.
-        self.task.abort();
-    }
-}
-
 awaitable!(Register::start -> Registration);
 
 // Values may be secrets.
-debug_fields!(Register { key: key.key, ttl });
+debug_fields!(Register { key, ttl });
 debug_fields!(Registration { key });

@@ -2,7 +2,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -15,7 +15,7 @@ use crate::transport::runtime;
 pub(super) struct Feed<T> {
     items: mpsc::Receiver<T>,
     /// `None` after the end.
-    task: Option<JoinHandle<Result<()>>>,
+    task: Option<AbortOnDropHandle<Result<()>>>,
 }
 
 /// The task's end of a [`Feed`].
@@ -28,7 +28,7 @@ impl<T> Feed<T> {
     {
         let (output, items) = mpsc::channel(1);
         let task = runtime::current()?.spawn(produce(Output(output)).in_current_span());
-        Ok(Feed { items, task: Some(task) })
+        Ok(Feed { items, task: Some(AbortOnDropHandle::new(task)) })
     }
 
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
@@ -44,14 +44,6 @@ impl<T> Feed<T> {
 
     pub(super) fn has_ended(&self) -> bool {
         self.task.is_none()
-    }
-}
-
-impl<T> Drop for Feed<T> {
-    fn drop(&mut self) {
-        if let Some(task) = &self.task {
-            task.abort();
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-use stentor_proto::historypb::{self, ChangesRequest, DiffRequest, RangeAtRequest, ResolveRequest, VersionsRequest};
+use stentor_proto::historypb::{self, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::history::calls::Calls;
@@ -16,8 +16,7 @@ impl History {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn resolve(&self, moment: impl Into<Moment>) -> Result<Stamp> {
-        let request = ResolveRequest { at: Some(moment.into().to_wire()) };
-        Stamp::read(Calls::new(&self.client).resolve(request).await?.at)
+        Stamp::read(Calls::new(&self.client).resolve(Some(moment.into())).await?.at)
     }
 
     /// Returns the oldest revision that can be read. It may differ between members.
@@ -28,7 +27,7 @@ impl History {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn oldest(&self) -> Result<Stamp> {
-        Stamp::read(Calls::new(&self.client).resolve(ResolveRequest::default()).await?.oldest)
+        Stamp::read(Calls::new(&self.client).resolve(None).await?.oldest)
     }
 
     /// Reads the kept versions of a key, newest first, including its deletions.
@@ -47,7 +46,7 @@ impl History {
             let namespace = calls.client.namespace().clone();
             let mut request = VersionsRequest { key: namespace.key(key)?, keys_only, ..VersionsRequest::default() };
             loop {
-                let page = calls.versions(request.clone()).await?;
+                let page = calls.page(&request).await?;
                 let versions = read_each(page.versions, |version| Version::read(version, &namespace))?;
                 let last = versions.last().map(|version| version.kv.mod_revision());
                 output.send(versions).await?;
@@ -80,7 +79,7 @@ impl History {
                 Ok(Change { version, previous: change.prev_kv.map(|pair| namespace.pair(pair)) })
             };
             loop {
-                let page = calls.changes(request.clone()).await?;
+                let page = calls.page(&request).await?;
                 let mut changes = read_each(page.changes, read)?;
                 changes.retain(|Change { version, .. }| {
                     version.kv.mod_revision() > after && range.contains(version.kv.key())
@@ -105,7 +104,8 @@ impl History {
                 let (key, range_end) = namespace.to_wire(&part)?;
                 let mut request = RangeAtRequest { key, range_end, keys_only, ..RangeAtRequest::default() };
                 loop {
-                    let page = calls.range_at(RangeAtRequest { at: Some(at.to_wire()), ..request.clone() }).await?;
+                    request.at = Some(at.to_wire());
+                    let page = calls.page(&request).await?;
                     at = Stamp::read(page.at)?.into();
                     output.send(read_each(page.versions, |version| Version::read(version, &namespace))?).await?;
                     if page.next_key.is_empty() {
@@ -130,7 +130,7 @@ impl History {
                 let mut request = DiffRequest { key, range_end, keys_only, ..DiffRequest::default() };
                 loop {
                     (request.from, request.to) = (Some(from.to_wire()), Some(to.to_wire()));
-                    let page = calls.diff(request.clone()).await?;
+                    let page = calls.page(&request).await?;
                     (from, to) = (Stamp::read(page.from)?.into(), Stamp::read(page.to)?.into());
                     output.send(read_each(page.differences, |item| Difference::read(item, &namespace))?).await?;
                     if page.next_key.is_empty() {

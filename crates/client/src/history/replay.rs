@@ -1,10 +1,10 @@
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
 use stentor_proto::debug_fields;
-use stentor_proto::historypb::{ChangesRequest, ChangesResponse, Position, ResolveRequest};
+use stentor_proto::historypb::{ChangesRequest, ChangesResponse, Position};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
 use crate::awaitable::awaitable;
@@ -79,7 +79,7 @@ impl ReplayBuilder {
 
     async fn start(self) -> Result<Replay> {
         let mut calls = Calls::new(&self.client);
-        let since = Stamp::read(calls.resolve(ResolveRequest { at: Some(self.since.to_wire()) }).await?.at)?;
+        let since = Stamp::read(calls.resolve(Some(self.since)).await?.at)?;
         let ReplayBuilder { range, prev_kv, .. } = self;
         let batches = Feed::spawn(|output| Task { calls, range, prev_kv, seen: since.revision, output }.run())?;
         Ok(Replay { since, batches })
@@ -94,7 +94,7 @@ impl Replay {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Batch>> {
-        poll_fn(|cx| self.batches.poll_next(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the revision after which the changes begin.
@@ -177,7 +177,7 @@ impl Task {
     async fn page(&mut self, request: &ChangesRequest) -> Result<ChangesResponse> {
         let mut pauses = self.calls.client.core().backoff.start();
         loop {
-            match self.calls.changes(request.clone()).await {
+            match self.calls.page(request).await {
                 Err(error) if error.is_recoverable() => {
                     tokio::time::sleep(self.calls.client.core().pause(&mut pauses)).await;
                 }

@@ -1,8 +1,8 @@
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::{FusedStream, Stream};
+use futures_util::{StreamExt, TryStreamExt as _};
 use stentor_proto::debug_fields;
 
 use crate::error::Result;
@@ -46,7 +46,7 @@ impl<T> Scan<T> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<T>> {
-        poll_fn(|cx| self.poll_item(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Reads all remaining items into memory.
@@ -56,26 +56,8 @@ impl<T> Scan<T> {
     ///
     /// # Cancel safety
     /// Dropping the future cancels the read, which has no side effects.
-    pub async fn read_all(mut self) -> Result<Vec<T>> {
-        let mut items = Vec::new();
-        while let Some(item) = self.next().await {
-            items.push(item?);
-        }
-        Ok(items)
-    }
-
-    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<T>>> {
-        if let Some(start) = self.start.take() {
-            self.pages = Some(start(self.keys_only)?);
-        }
-        let Some(pages) = &mut self.pages else { return Poll::Ready(None) };
-        loop {
-            if let Some(item) = self.page.next() {
-                return Poll::Ready(Some(Ok(item)));
-            }
-            let Some(page) = ready!(pages.poll_next(cx)) else { return Poll::Ready(None) };
-            self.page = page?.into_iter();
-        }
+    pub async fn read_all(self) -> Result<Vec<T>> {
+        self.try_collect().await
     }
 }
 
@@ -85,7 +67,17 @@ impl<T> Stream for Scan<T> {
     type Item = Result<T>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_item(cx)
+        if let Some(start) = self.start.take() {
+            self.pages = Some(start(self.keys_only)?);
+        }
+        loop {
+            if let Some(item) = self.page.next() {
+                return Poll::Ready(Some(Ok(item)));
+            }
+            let Some(pages) = &mut self.pages else { return Poll::Ready(None) };
+            let Some(page) = ready!(pages.poll_next(cx)) else { return Poll::Ready(None) };
+            self.page = page?.into_iter();
+        }
     }
 }
 

@@ -4,7 +4,6 @@ use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRe
 use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::fault::Fault;
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision, revision};
 use crate::kv::Deleted;
 use crate::transport::{Answered, Purpose, Retry};
@@ -238,7 +237,7 @@ impl Delete {
         let outcome = client.txn().then(if prev_kv { step.prev_kv() } else { step }).await?;
         outcome
             .into_deleted()
-            .ok_or_else(|| Error::from_fault(&Fault::Protocol("the response doesn't match a delete request"), true))
+            .ok_or_else(|| Error::unexpected("the response doesn't match a delete request").ambiguous())
     }
 }
 

@@ -9,9 +9,8 @@ use tokio::time::Instant;
 use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::fault::Fault;
 use crate::keyspace::{IntoBytes, KeyValue, LeaseId, Revision};
-use crate::txn::{Nested, OpResult, PutOp, Txn, TxnAnswer, delete, get, key, put};
+use crate::txn::{PutOp, Txn, TxnAnswer, delete, get, key, put};
 
 /// Result of a conditional write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,13 +146,13 @@ impl ConditionalPut {
     async fn send(self) -> Result<Swap> {
         let begun = Instant::now();
         let guard = key(&self.key).mod_revision().eq(self.known);
-        let body = Nested::default().when(guard).then(self.write).or_else(get(&self.key));
+        let txn = self.client.txn().when(guard).then(self.write).or_else(get(&self.key));
         let decide = |now: &Option<KeyValue>| match now {
             Some(now) if self.unique && *now.value() == self.value => Some(Swap::Done(now.mod_revision())),
             _ => None,
         };
         let creates = self.known == Revision::ZERO;
-        match swap(&self.client, body, self.retry && !creates, decide).await {
+        match swap(txn, self.retry && !creates, decide).await {
             // A create is not retried. The key is read instead, if there is time left.
             Err(error) if error.may_have_applied() && creates && self.retry && self.unique => {
                 let left = self.client.core().call_timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
@@ -179,8 +178,8 @@ impl ConditionalDelete {
             return Err(Error::with(ErrorKind::InvalidArgument, "a key that does not exist cannot be removed"));
         }
         let guard = key(&self.key).mod_revision().eq(known);
-        let body = Nested::default().when(guard).then(delete(&self.key)).or_else(get(self.key));
-        swap(&self.client, body, self.retry, |now| match now {
+        let txn = self.client.txn().when(guard).then(delete(&self.key)).or_else(get(self.key));
+        swap(txn, self.retry, |now| match now {
             // The key has existed since before, so no attempt has deleted it or can still do so.
             Some(now) if now.create_revision() <= known => Some(Swap::Lost(Some(now.clone()))),
             _ => None,
@@ -190,28 +189,18 @@ impl ConditionalDelete {
 }
 
 /// Runs the transaction. `decide` derives the result of an earlier attempt from the current pair.
-async fn swap(
-    client: &Client,
-    body: Nested,
-    retry: bool,
-    decide: impl FnOnce(&Option<KeyValue>) -> Option<Swap>,
-) -> Result<Swap> {
-    let txn = Txn::of(client, body);
+async fn swap(txn: Txn, retry: bool, decide: impl FnOnce(&Option<KeyValue>) -> Option<Swap>) -> Result<Swap> {
     let TxnAnswer { outcome, maybe_applied_before, endpoint } =
         if retry { txn.send_guarded().await? } else { txn.send_once().await? };
-    let (succeeded, revision) = (outcome.succeeded, outcome.revision);
-    match (succeeded, outcome.results.into_iter().next()) {
-        (true, Some(_)) => Ok(Swap::Done(revision)),
-        (false, Some(OpResult::Get(now))) if !maybe_applied_before => Ok(Swap::Lost(now)),
-        (false, Some(OpResult::Get(now))) => decide(&now).ok_or_else(|| {
-            let text = "the key is changed: by a sending without an answer, or by somebody else";
-            Error::with(ErrorKind::Ambiguous, text).at(&endpoint)
-        }),
-        _ => {
-            let fault = Fault::Protocol("the response doesn't match the operations of the transaction");
-            Err(Error::from_fault(&fault, true).at(&endpoint))
-        }
+    if outcome.succeeded {
+        return Ok(Swap::Done(outcome.revision));
     }
+    let now = outcome.pair(0).cloned();
+    if !maybe_applied_before {
+        return Ok(Swap::Lost(now));
+    }
+    let text = "the key is changed: by a sending without an answer, or by somebody else";
+    decide(&now).ok_or_else(|| Error::with(ErrorKind::Ambiguous, text).at(&endpoint))
 }
 
 awaitable!(ConditionalPut::send -> Swap);

@@ -31,7 +31,7 @@ pub struct ListBuilder {
 }
 
 /// Default maximum number of pairs per request.
-const PAGE_ENTRIES: usize = 1000;
+pub(crate) const PAGE_ENTRIES: usize = 1000;
 
 impl Client {
     /// Lists all pairs of a range at one revision. Large lists are read in pages.

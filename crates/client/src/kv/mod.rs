@@ -23,6 +23,7 @@ pub use calls::{Compact, Delete, Get, Put, PutPrev, Written};
 pub use conditional::{ConditionalDelete, ConditionalPut, Swap};
 pub use count::Count;
 pub use list::ListBuilder;
+pub(crate) use list::PAGE_ENTRIES;
 pub use list_then_watch::ListThenWatch;
 pub use pages::Pages;
 pub use put_all::PutAll;

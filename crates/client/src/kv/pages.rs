@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use stentor_proto::{KeyInterval, debug_fields};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use crate::client::Client;
@@ -24,20 +25,18 @@ use crate::transport::{Answered, Limit, Plan, Purpose, Retry, grpc, runtime};
 /// [`Stream`] or call [`next`](Self::next).
 #[must_use = "pages are read when they are asked for"]
 pub struct Pages {
+    /// Its limits shrink while the list is read: `limit` counts only the remaining pairs.
     options: ListOptions,
     /// Unread parts of the range, in ascending order.
     rest: VecDeque<KeyInterval>,
     /// Revision and cluster of all pages.
-    point: ReadPoint,
-    /// Maximum number of pairs per page.
-    page_entries: usize,
-    /// Maximum number of pairs in the remaining pages.
-    left: usize,
+    pub(super) point: ReadPoint,
     /// Average size of a pair on the last page; `None` before the first page.
     pair_bytes: Option<usize>,
     /// True if the limit has left out pairs.
     has_more: bool,
-    pending: Option<PageTask>,
+    /// Task that reads a page. It makes progress even if the program polls something else meanwhile.
+    pending: Option<AbortOnDropHandle<PageAnswer>>,
 }
 
 /// Options of a list.
@@ -78,9 +77,6 @@ struct PageRequest {
 
 type PageAnswer = Result<Answered<RangeResponse>>;
 
-/// Task that reads a page. It makes progress even if the program polls something else meanwhile.
-struct PageTask(JoinHandle<PageAnswer>);
-
 /// Size of the first page, before the size of the pairs is known.
 const FIRST_PAGE_ENTRIES: usize = 100;
 
@@ -92,9 +88,8 @@ const FEWER: usize = 10;
 
 impl Pages {
     pub(super) fn new(options: ListOptions, point: ReadPoint) -> Pages {
-        let (page_entries, left) = (options.page_entries, options.limit);
         let rest = options.parts().into();
-        Pages { options, rest, point, page_entries, left, pair_bytes: None, has_more: false, pending: None }
+        Pages { options, rest, point, pair_bytes: None, has_more: false, pending: None }
     }
 
     /// Returns the next page, or `None` after the last. There is at least one page, which may be empty. An error is the
@@ -103,7 +98,7 @@ impl Pages {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Vec<KeyValue>>> {
-        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the revision of the list; [`Revision::ZERO`] before the first page, unless a revision was requested. To
@@ -115,10 +110,6 @@ impl Pages {
     /// Returns whether the [limit](crate::request::ListBuilder::limit) has left out pairs. Known after the last page.
     pub fn has_more(&self) -> bool {
         self.has_more
-    }
-
-    pub(super) fn point(&self) -> ReadPoint {
-        self.point
     }
 
     /// Reads all remaining pages, without a background task.
@@ -143,7 +134,7 @@ impl Pages {
     /// Returns the number of pairs to request next.
     fn next_entries(&self) -> usize {
         let fitting = self.pair_bytes.map_or(FIRST_PAGE_ENTRIES, |bytes| PAGE_BYTES / bytes.max(1));
-        fitting.min(self.left).clamp(1, self.page_entries)
+        fitting.min(self.options.limit).clamp(1, self.options.page_entries)
     }
 
     /// Processes an answer and returns its page, or `None` if the request must be repeated.
@@ -152,7 +143,7 @@ impl Pages {
         let answer = match self.point.check(client, answered) {
             // Some servers and proxies have a limit for the size of responses.
             Err(error) if error.kind() == ErrorKind::TooLarge && entries > 1 => {
-                self.page_entries = entries / 2;
+                self.options.page_entries = entries / 2;
                 return None;
             }
             Err(error) => {
@@ -173,9 +164,9 @@ impl Pages {
             self.rest.push_front(after(last.key(), &part));
         }
         // If the limit is reached at the end of a part, one pair of the next shows whether there are more.
-        self.has_more = pairs.len() + usize::from(answer.more) > self.left;
-        pairs.truncate(self.left);
-        self.left -= pairs.len();
+        self.has_more = pairs.len() + usize::from(answer.more) > self.options.limit;
+        pairs.truncate(self.options.limit);
+        self.options.limit -= pairs.len();
         if self.has_more {
             self.rest.clear();
         }
@@ -213,10 +204,7 @@ fn after(key: &Bytes, part: &KeyInterval) -> KeyInterval {
 
 /// Returns the lowest key above `key`.
 fn next_key(key: &Bytes) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
+    [&key[..], b"\0"].concat().into()
 }
 
 impl Stream for Pages {
@@ -228,11 +216,13 @@ impl Stream for Pages {
                 Some(task) => task,
                 None => match (self.next_request(), runtime::current()) {
                     (None, _) => return Poll::Ready(None),
-                    (Some(request), Ok(runtime)) => PageTask(runtime.spawn(request.send().in_current_span())),
+                    (Some(request), Ok(runtime)) => {
+                        AbortOnDropHandle::new(runtime.spawn(request.send().in_current_span()))
+                    }
                     (Some(_), Err(error)) => return Poll::Ready(self.take(Err(error))),
                 },
             };
-            let Poll::Ready(answered) = Pin::new(&mut task.0).poll(cx) else {
+            let Poll::Ready(answered) = Pin::new(&mut task).poll(cx) else {
                 self.pending = Some(task);
                 return Poll::Pending;
             };
@@ -248,12 +238,6 @@ impl Stream for Pages {
 impl FusedStream for Pages {
     fn is_terminated(&self) -> bool {
         self.rest.is_empty()
-    }
-}
-
-impl Drop for PageTask {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 

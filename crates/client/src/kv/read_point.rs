@@ -52,7 +52,7 @@ impl From<&Listing> for ReadPoint {
 
 impl From<&Pages> for ReadPoint {
     fn from(list: &Pages) -> ReadPoint {
-        list.point()
+        list.point
     }
 }
 
@@ -111,10 +111,6 @@ impl ReadPoint {
             return error;
         }
         let text = format!("the store has not reached revision {}, of which it was read", self.revision);
-        let reset = Error::history_reset(0, text).after(error.attempts());
-        match error.endpoint() {
-            Some(endpoint) => reset.at(endpoint),
-            None => reset,
-        }
+        Error::history_reset(0, text).instead_of(error)
     }
 }

@@ -14,7 +14,6 @@ use tonic::{Request, Status};
 use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::fault::Fault;
 use crate::keyspace::LeaseId;
 use crate::transport::{Answered, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub};
 
@@ -134,7 +133,7 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn lease_list(&self) -> Result<Vec<LeaseId>> {
-        let answer = self.core().call(Purpose::Call, Retry::Always, LeaseLeasesRequest {}).await?.answer;
+        let answer = self.read(LeaseLeasesRequest {}).await?;
         Ok(answer.leases.into_iter().filter_map(|lease| LeaseId::new(lease.id)).collect())
     }
 }
@@ -156,8 +155,8 @@ impl LeaseGrant {
         let Answered { answer, connection, sent, .. } =
             self.client.core().call(Purpose::Lease, retry, self.request).await?;
         let id = LeaseId::new(answer.id).ok_or_else(|| {
-            let fault = Fault::Protocol("the granted lease has no ID");
-            Error::from_fault(&fault, retry == Retry::IfNotApplied).at(&connection.endpoint)
+            let error = Error::unexpected("the granted lease has no ID").at(&connection.endpoint);
+            if retry == Retry::Always { error } else { error.ambiguous() }
         })?;
         Ok((Granted { id, ttl: from_seconds(answer.ttl) }, sent))
     }
@@ -171,7 +170,7 @@ impl TimeToLive {
     }
 
     async fn send(self) -> Result<Option<LeaseInfo>> {
-        let answer = self.client.core().call(Purpose::Call, Retry::Always, self.request).await?.answer;
+        let answer = self.client.read(self.request).await?;
         // A missing lease has a TTL of -1. The remaining time of an expiring one can be negative.
         let (Some(id), true) = (LeaseId::new(answer.id), answer.granted_ttl > 0) else { return Ok(None) };
         let namespace = self.client.namespace();

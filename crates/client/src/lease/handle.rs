@@ -5,6 +5,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -236,7 +237,7 @@ impl LeaseChanges {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<LeaseState> {
-        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+        StreamExt::next(self).await
     }
 }
 

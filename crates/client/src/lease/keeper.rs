@@ -1,9 +1,9 @@
 //! The task that renews one lease.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -32,7 +32,7 @@ pub(super) struct KeeperHandle {
     pub(super) revoke_requested: watch::Sender<bool>,
 }
 
-type Call = Pin<Box<dyn Future<Output = Result<Renewed>> + Send>>;
+type Call = BoxFuture<'static, Result<Renewed>>;
 
 /// Minimum time before a silent renewal is sent again.
 const SHORTEST_TRY: Duration = Duration::from_millis(250);
@@ -72,7 +72,7 @@ impl Keeper {
                 biased;
                 _ = self.revoke_requested.changed() => return true,
                 () = self.guard.lifetime().closing() => return true,
-                renewed = pending_without(&mut call) => {
+                Some(renewed) = OptionFuture::from(call.as_mut()) => {
                     call = None;
                     self.renewed(renewed);
                     if self.renewal.validity().is_lost() {
@@ -148,11 +148,4 @@ impl Drop for Keeper {
 /// Waits until the last handle is gone.
 async fn gone(revoke_requested: &mut watch::Receiver<bool>) {
     while revoke_requested.changed().await.is_ok() {}
-}
-
-async fn pending_without(call: &mut Option<Call>) -> Result<Renewed> {
-    match call {
-        Some(call) => call.await,
-        None => std::future::pending().await,
-    }
 }

@@ -3,7 +3,7 @@ use tonic::transport::Channel;
 
 use crate::endpoint::Endpoint;
 use crate::fault::Fault;
-use crate::transport::{Connection, Pool, Purpose, Retry, Unary};
+use crate::transport::{Connection, Pool, Purpose, Unary};
 
 /// A gRPC connection to a healthy endpoint, for proxies that forward calls with the credentials of their callers.
 ///
@@ -32,7 +32,7 @@ impl crate::Client {
     /// # Errors
     /// Returns the errors of a read.
     pub async fn pooled_read<Q: Unary>(&self, request: Q) -> crate::Result<Q::Answer> {
-        Ok(self.core().call(Purpose::Call, Retry::Always, request).await?.answer)
+        self.read(request).await
     }
 }
 

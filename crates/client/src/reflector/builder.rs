@@ -4,16 +4,20 @@ use stentor_proto::debug_fields;
 
 use crate::client::Client;
 use crate::keyspace::{KeyRange, KeyValue};
-use crate::reflector::entry::{Entry, Pair, Reason};
+use crate::kv::PAGE_ENTRIES;
+use crate::reason::BoxError;
+use crate::reflector::entry::{Decode, DecodeError, Entry, Pair};
 use crate::reflector::handle::Reflector;
-use crate::reflector::task::Options;
 use crate::transport::caught_call;
 
 /// Options of a [`Reflector`]; see [`Client::reflect`].
 #[must_use = "nothing is copied until it is started"]
 pub struct ReflectBuilder<V = KeyValue> {
-    options: Options<V>,
-    subscriber_changes: usize,
+    pub(super) client: Client,
+    pub(super) range: KeyRange,
+    pub(super) page_entries: usize,
+    pub(super) decode: Arc<Decode<V>>,
+    pub(super) subscriber_changes: usize,
 }
 
 /// Default number of changes queued per subscriber.
@@ -49,9 +53,13 @@ impl Client {
     /// # }
     /// ```
     pub fn reflect(&self, range: KeyRange) -> ReflectBuilder {
-        let options =
-            Options { client: self.clone(), range, page_entries: None, decode: Arc::new(|pair| Ok(Arc::new(pair))) };
-        ReflectBuilder { options, subscriber_changes: SUBSCRIBER_CHANGES }
+        ReflectBuilder {
+            client: self.clone(),
+            range,
+            page_entries: PAGE_ENTRIES,
+            decode: Arc::new(|pair| Ok(Arc::new(pair))),
+            subscriber_changes: SUBSCRIBER_CHANGES,
+        }
     }
 }
 
@@ -82,25 +90,22 @@ impl<V: Pair> ReflectBuilder<V> {
     pub fn decode<T, E, F>(self, decode: F) -> ReflectBuilder<Entry<T>>
     where
         T: Send + Sync + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+        E: Into<BoxError>,
         F: Fn(&KeyValue) -> Result<T, E> + Send + Sync + 'static,
     {
-        let decode = move |pair: KeyValue| {
-            let decoded = match caught_call(|| decode(&pair)) {
-                Ok(decoded) => decoded.map_err(|error| -> Reason { error.into() }),
-                Err(panicked) => Err(format!("the decoder {panicked}").into()),
-            };
-            Entry::decoded(pair, decoded)
+        let decode = move |pair: KeyValue| match caught_call(|| decode(&pair)) {
+            Ok(Ok(value)) => Ok(Arc::new(Entry { pair, value })),
+            Ok(Err(error)) => Err(DecodeError::new(pair, error.into())),
+            Err(panicked) => Err(DecodeError::new(pair, format!("the decoder {panicked}").into())),
         };
-        let Options { client, range, page_entries, .. } = self.options;
-        let options = Options { client, range, page_entries, decode: Arc::new(decode) };
-        ReflectBuilder { options, subscriber_changes: self.subscriber_changes }
+        let ReflectBuilder { client, range, page_entries, subscriber_changes, .. } = self;
+        ReflectBuilder { client, range, page_entries, decode: Arc::new(decode), subscriber_changes }
     }
 
     /// Sets the maximum number of pairs per request of a list; see
     /// [`ListBuilder::page_entries`](crate::request::ListBuilder::page_entries).
     pub fn page_entries(mut self, entries: usize) -> Self {
-        self.options.page_entries = Some(entries);
+        self.page_entries = entries;
         self
     }
 
@@ -113,21 +118,14 @@ impl<V: Pair> ReflectBuilder<V> {
 
     /// Starts the reflector on the client's runtime.
     pub fn start(self) -> Reflector<V> {
-        Reflector::start(self.options, self.subscriber_changes)
+        Reflector::start(self)
     }
 }
 
 impl<V> Clone for ReflectBuilder<V> {
     fn clone(&self) -> Self {
-        let Options { client, range, page_entries, decode } = &self.options;
-        let options = Options {
-            client: client.clone(),
-            range: range.clone(),
-            page_entries: *page_entries,
-            decode: decode.clone(),
-        };
-        ReflectBuilder { options, subscriber_changes: self.subscriber_changes }
+        ReflectBuilder { client: self.client.clone(), range: self.range.clone(), decode: self.decode.clone(), ..*self }
     }
 }
 
-debug_fields!(ReflectBuilder<V> { range: options.range });
+debug_fields!(ReflectBuilder<V> { range });

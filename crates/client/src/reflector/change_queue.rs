@@ -70,25 +70,13 @@ impl<V: Pair> ChangeQueue<V> {
             lag.announced = true;
             return Some(SubscriptionItem::Lagged { changes: lag.given_up });
         }
-        let (had, has_invalid) = (std::mem::take(&mut lag.had), lag.has_invalid);
-        self.lag = None;
+        let Lag { had, has_invalid, .. } = self.lag.take()?;
         let now = |key: &Bytes| slots.get(key).and_then(Slot::value).cloned();
         let mut changes: Vec<_> = had.into_iter().filter_map(|(key, old)| Change::between(old, now(&key))).collect();
         if has_invalid {
             changes.extend(slots.values().filter_map(Change::invalid));
         }
         Some(SubscriptionItem::Changes(Changes::difference(changes, revision)))
-    }
-
-    /// Returns the number of queued changes, and of changed keys.
-    #[cfg(test)]
-    pub(super) fn kept(&self) -> (usize, usize) {
-        (self.queued, self.lag.as_ref().map_or(0, |lag| lag.had.len()))
-    }
-
-    #[cfg(test)]
-    pub(super) fn waiting(&self) -> usize {
-        self.queue.len()
     }
 }
 
@@ -102,6 +90,22 @@ impl<V: Pair> Lag<V> {
                 // The subscriber never received it, and it was deleted since, or is invalid.
                 self.had.remove(change.key());
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl<V> ChangeQueue<V> {
+        /// Returns the number of queued changes, and of changed keys.
+        pub(in crate::reflector) fn kept(&self) -> (usize, usize) {
+            (self.queued, self.lag.as_ref().map_or(0, |lag| lag.had.len()))
+        }
+
+        pub(in crate::reflector) fn waiting(&self) -> usize {
+            self.queue.len()
         }
     }
 }

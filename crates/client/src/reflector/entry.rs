@@ -7,6 +7,7 @@ use bytes::Bytes;
 use stentor_proto::debug_fields;
 
 use crate::keyspace::KeyValue;
+use crate::reason::{BoxError, Reason, describe};
 
 /// Element type of a [`Reflector`](crate::Reflector): the pair itself, or an [`Entry`]. This trait is sealed.
 ///
@@ -43,11 +44,8 @@ pub struct DecodeError(Arc<Undecoded>);
 
 struct Undecoded {
     pair: KeyValue,
-    reason: Reason,
+    reason: BoxError,
 }
-
-/// Error of the decoder.
-pub(super) type Reason = Box<dyn Error + Send + Sync>;
 
 /// Result of decoding a pair.
 pub(super) type Decoded<V> = Result<Arc<V>, DecodeError>;
@@ -114,7 +112,7 @@ impl<T> Deref for Entry<T> {
 }
 
 impl DecodeError {
-    pub(crate) fn new(pair: KeyValue, reason: Reason) -> DecodeError {
+    pub(crate) fn new(pair: KeyValue, reason: BoxError) -> DecodeError {
         DecodeError(Arc::new(Undecoded { pair, reason }))
     }
 
@@ -154,18 +152,9 @@ impl<V: Pair> Slot<V> {
     }
 }
 
-impl<T> Entry<T> {
-    pub(super) fn decoded(pair: KeyValue, decoded: Result<T, Reason>) -> Decoded<Entry<T>> {
-        match decoded {
-            Ok(value) => Ok(Arc::new(Entry { pair, value })),
-            Err(reason) => Err(DecodeError::new(pair, reason)),
-        }
-    }
-}
-
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "invalid value of {}: {}", self.pair().key().escape_ascii(), crate::reason::describe(self.reason()))
+        write!(f, "invalid value of {}: {}", self.pair().key().escape_ascii(), describe(self.reason()))
     }
 }
 
@@ -175,6 +164,6 @@ impl Error for DecodeError {}
 
 impl From<DecodeError> for crate::Error {
     fn from(error: DecodeError) -> crate::Error {
-        crate::Error::with(crate::ErrorKind::InvalidValue, crate::reason::Reason::of(error))
+        crate::Error::with(crate::ErrorKind::InvalidValue, Reason::of(error))
     }
 }

@@ -1,5 +1,4 @@
 use std::fmt;
-use std::future::{Future, IntoFuture};
 use std::ops::RangeBounds;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -7,22 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_proto::debug_fields;
-use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
 use crate::reason::Reason;
+use crate::reflector::ReflectBuilder;
 use crate::reflector::entry::{DecodeError, Pair, Slot};
-use crate::reflector::shared::Shared;
+use crate::reflector::shared::SharedCopy;
 use crate::reflector::snapshot::Snapshot;
 use crate::reflector::status::ReflectorStatus;
 use crate::reflector::store::Store;
-use crate::reflector::task::{Options, Task};
+use crate::reflector::task::Task;
 
-/// In-memory copy of a range of keys, in key order; see [`Client::reflect`].
+/// In-memory copy of a range of keys, in key order; see [`Client::reflect`](crate::Client::reflect).
 ///
 /// Clones are cheap. A background task keeps the copy up to date and ends when the last handle or
 /// [`Subscription`](crate::Subscription) is dropped.
@@ -51,33 +49,24 @@ pub struct ReflectorWait<'a, V: Pair = KeyValue> {
 
 /// Ends the task when it is dropped.
 struct Owner<V> {
-    client: Client,
-    range: KeyRange,
-    subscriber_changes: usize,
-    shared: Arc<Shared<V>>,
-    task: JoinHandle<()>,
+    options: ReflectBuilder<V>,
+    shared: Arc<SharedCopy<V>>,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl<V: Pair> Reflector<V> {
-    pub(super) fn start(options: Options<V>, subscriber_changes: usize) -> Reflector<V> {
-        let shared = Arc::new(Shared::new());
-        let client = options.client.clone();
-        let range = options.range.clone();
-        let task = client.core().runtime().spawn(Task::new(options, shared.clone()).run());
-        Reflector(Arc::new(Owner { client, range, subscriber_changes, shared, task }))
+    pub(super) fn start(options: ReflectBuilder<V>) -> Reflector<V> {
+        let shared = Arc::new(SharedCopy::new());
+        let task = options.client.core().runtime().spawn(Task::new(options.clone(), shared.clone()).run());
+        Reflector(Arc::new(Owner { options, shared, _task: AbortOnDropHandle::new(task) }))
     }
 
-    pub(super) fn runtime(&self) -> &Handle {
-        self.0.client.core().runtime()
+    pub(super) fn options(&self) -> &ReflectBuilder<V> {
+        &self.0.options
     }
 
-    pub(super) fn shared(&self) -> &Shared<V> {
+    pub(super) fn shared(&self) -> &SharedCopy<V> {
         &self.0.shared
-    }
-
-    /// Returns the maximum number of changes queued for each subscriber.
-    pub(super) fn subscriber_changes(&self) -> usize {
-        self.0.subscriber_changes
     }
 
     /// Waits until the copy is complete for the first time.
@@ -142,13 +131,13 @@ impl<V: Pair> Reflector<V> {
     /// This method is cancel safe.
     pub async fn get_linearizable(&self, key: impl IntoBytes) -> Result<Option<Arc<V>>> {
         let key = key.into_bytes();
-        if !self.0.range.contains(&key) {
+        if !self.options().range.contains(&key) {
             return Err(Error::with(ErrorKind::InvalidArgument, "the key is outside the reflected range"));
         }
-        let now = self.0.client.list(KeyRange::key(&key)).keys_only().await?;
+        let now = self.options().client.list(KeyRange::key(&key)).keys_only().await?;
         let modified = now.pairs().first().map(KeyValue::mod_revision);
         let caught_up = self.caught_up(&key, modified, now.revision());
-        match self.0.client.core().call_timeout {
+        match self.options().client.core().call_timeout {
             None => caught_up.await?,
             Some(timeout) => match tokio::time::timeout(timeout, caught_up).await {
                 Ok(caught_up) => caught_up?,
@@ -174,15 +163,17 @@ impl<V: Pair> Reflector<V> {
             mine == modified || mine > Some(revision)
         };
         let _waiting = shared.waiters.wait_for(revision);
-        shared.until(|state, store| state.complete && (store.revision() >= revision || same(store))).await
+        shared.until(|state, store| state.is_complete() && (store.revision() >= revision || same(store))).await
     }
 
     /// Waits until the copy is at least as new as the store is now. Unlike [`wait_for`](Self::wait_for), it reads all keys
     /// from the server, without their values, and needs no progress notification.
     pub(crate) async fn matches_store(&self) -> Result<()> {
-        let now = self.0.client.list(self.0.range.clone()).keys_only().await?;
+        let now = self.options().client.list(self.options().range.clone()).keys_only().await?;
         self.shared()
-            .until(|state, store| state.complete && (store.revision() >= now.revision() || store.has_same(now.pairs())))
+            .until(|state, store| {
+                state.is_complete() && (store.revision() >= now.revision() || store.has_same(now.pairs()))
+            })
             .await
     }
 
@@ -273,7 +264,7 @@ impl<V: Pair> ReflectorWait<'_, V> {
         let shared = self.reflector.shared();
         let _waiting = self.revision.map(|revision| shared.waiters.wait_for(revision));
         let revision = self.revision.unwrap_or_default();
-        shared.until(|state, _| state.complete && state.revision >= revision).await
+        shared.until(|state, _| state.is_complete() && state.revision >= revision).await
     }
 }
 
@@ -283,12 +274,6 @@ impl<'a, V: Pair> IntoFuture for ReflectorWait<'a, V> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.run())
-    }
-}
-
-impl<V> Drop for Owner<V> {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -302,6 +287,6 @@ debug_fields!(ReflectorWait<'a, V: Pair> { revision });
 
 impl<V: Pair> fmt::Debug for Reflector<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reflector").field("range", &self.0.range).field("status", &self.status()).finish()
+        f.debug_struct("Reflector").field("range", &self.options().range).field("status", &self.status()).finish()
     }
 }

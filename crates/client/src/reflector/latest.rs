@@ -1,6 +1,5 @@
 //! The latest value of one key, in a channel of tokio.
 
-use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -10,6 +9,7 @@ use tokio::sync::watch;
 use crate::client::Client;
 use crate::error::Result;
 use crate::keyspace::{IntoBytes, KeyRange, KeyValue};
+use crate::reason::BoxError;
 use crate::reflector::builder::ReflectBuilder;
 use crate::reflector::entry::{Entry, Pair};
 use crate::reflector::handle::Reflector;
@@ -63,7 +63,7 @@ impl<V: Pair> Latest<V> {
     pub fn decode<T, E, F>(self, decode: F) -> Latest<Entry<T>>
     where
         T: Send + Sync + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+        E: Into<BoxError>,
         F: Fn(&KeyValue) -> std::result::Result<T, E> + Send + Sync + 'static,
     {
         Latest { copy: self.copy.decode(decode), allow_invalid: self.allow_invalid }
@@ -85,7 +85,7 @@ impl<V: Pair> Latest<V> {
             return Err(error.clone().into());
         }
         let (sender, receiver) = watch::channel(now.entries().first().cloned());
-        copy.runtime().clone().spawn(async move {
+        copy.options().client.core().runtime().clone().spawn(async move {
             loop {
                 tokio::select! {
                     () = sender.closed() => return,

@@ -10,13 +10,13 @@ use tokio::time::Instant;
 use crate::error::{Error, Result};
 use crate::keyspace::Revision;
 use crate::reflector::entry::Pair;
-use crate::reflector::status::State;
+use crate::reflector::status::SyncState;
 use crate::reflector::store::Store;
 
-pub(super) struct Shared<V> {
+pub(super) struct SharedCopy<V> {
     store: RwLock<Store<V>>,
     /// Updated after the store, so that a caller waiting for a state finds it in the store.
-    state: watch::Sender<State>,
+    state: watch::Sender<SyncState>,
     pub(super) waiters: Waiters,
 }
 
@@ -34,11 +34,11 @@ pub(super) struct Waiting<'a> {
     revision: Revision,
 }
 
-impl<V: Pair> Shared<V> {
-    pub(super) fn new() -> Shared<V> {
-        Shared {
+impl<V: Pair> SharedCopy<V> {
+    pub(super) fn new() -> SharedCopy<V> {
+        SharedCopy {
             store: RwLock::new(Store::new()),
-            state: watch::Sender::new(State::new(Instant::now())),
+            state: watch::Sender::new(SyncState::new(Instant::now())),
             waiters: Waiters::default(),
         }
     }
@@ -51,12 +51,12 @@ impl<V: Pair> Shared<V> {
         self.store.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn with_state<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    pub(super) fn with_state<T>(&self, look: impl FnOnce(&SyncState) -> T) -> T {
         look(&self.state.borrow())
     }
 
     /// Publishes the state of the store, and other changes of the state.
-    pub(super) fn publish(&self, change: impl FnOnce(&mut State)) {
+    pub(super) fn publish(&self, change: impl FnOnce(&mut SyncState)) {
         let (revision, len, invalid) = {
             let store = self.read();
             (store.revision(), store.len(), store.invalid_len())
@@ -91,7 +91,7 @@ impl<V: Pair> Shared<V> {
     }
 
     /// Waits until a condition holds. Fails if there is an error that is not temporary.
-    pub(super) async fn until(&self, done: impl Fn(&State, &Store<V>) -> bool) -> Result<()> {
+    pub(super) async fn until(&self, done: impl Fn(&SyncState, &Store<V>) -> bool) -> Result<()> {
         let mut state = self.state.subscribe();
         loop {
             {

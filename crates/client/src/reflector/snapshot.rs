@@ -50,21 +50,16 @@ impl<V: Pair> Snapshot<V> {
 
     /// Returns the entries between two keys.
     pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> &[Arc<V>] {
-        let first_at = |key: &K, after_it: bool| {
-            let key = key.as_ref();
-            self.entries.partition_point(|entry| {
-                let mine = entry.pair().key().as_ref();
-                mine < key || (after_it && mine == key)
-            })
-        };
+        let below = |key: &K| self.entries.partition_point(|entry| entry.pair().key() < key.as_ref());
+        let up_to = |key: &K| self.entries.partition_point(|entry| entry.pair().key() <= key.as_ref());
         let start = match range.start_bound() {
-            Bound::Included(key) => first_at(key, false),
-            Bound::Excluded(key) => first_at(key, true),
+            Bound::Included(key) => below(key),
+            Bound::Excluded(key) => up_to(key),
             Bound::Unbounded => 0,
         };
         let end = match range.end_bound() {
-            Bound::Included(key) => first_at(key, true),
-            Bound::Excluded(key) => first_at(key, false),
+            Bound::Included(key) => up_to(key),
+            Bound::Excluded(key) => below(key),
             Bound::Unbounded => self.entries.len(),
         };
         self.entries.get(start..end).unwrap_or_default()

@@ -27,11 +27,9 @@ pub struct ReflectorStatus {
 }
 
 /// State reported by the task.
-#[derive(Debug)]
-pub(super) struct State {
+#[derive(Debug, Default)]
+pub(super) struct SyncState {
     pub(super) revision: Revision,
-    /// True once a complete list was read.
-    pub(super) complete: bool,
     pub(super) len: usize,
     pub(super) invalid: usize,
     pub(super) lists: u64,
@@ -46,23 +44,18 @@ pub(super) struct Outage {
     error: Option<Error>,
 }
 
-impl State {
-    pub(super) fn new(now: Instant) -> State {
-        State {
-            revision: Revision::ZERO,
-            complete: false,
-            len: 0,
-            invalid: 0,
-            lists: 0,
-            outage: Some(Outage { since: now, error: None }),
-            last_error: None,
-            ended: None,
-        }
+impl SyncState {
+    pub(super) fn new(now: Instant) -> SyncState {
+        SyncState { outage: Some(Outage { since: now, error: None }), ..SyncState::default() }
+    }
+
+    /// Returns whether a complete list was read.
+    pub(super) fn is_complete(&self) -> bool {
+        self.lists > 0
     }
 
     /// Records a complete list.
     pub(super) fn listed(&mut self) {
-        self.complete = true;
         self.lists += 1;
         if let Some(outage) = &mut self.outage {
             outage.error = None;
@@ -107,18 +100,4 @@ pub(super) fn needs_list(error: &Error) -> bool {
 /// Returns whether an error can resolve itself without intervention.
 fn passes(error: &Error) -> bool {
     error.is_retryable() || needs_list(error)
-}
-
-/// Returns whether an error ends the reflector. A denied permission doesn't, and neither does a refused token if the
-/// program's source may return another one later.
-pub(super) fn is_final(error: &Error) -> bool {
-    let is_final = matches!(
-        error.kind(),
-        ErrorKind::InvalidArgument
-            | ErrorKind::Unauthenticated
-            | ErrorKind::Unsupported
-            | ErrorKind::InvalidEndpoint
-            | ErrorKind::Closed
-    );
-    is_final && !error.is_recoverable()
 }

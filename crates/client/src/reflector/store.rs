@@ -232,9 +232,15 @@ impl<V: Pair> Store<V> {
     pub(super) fn invalid_len(&self) -> usize {
         self.invalid
     }
+}
 
-    #[cfg(test)]
-    pub(super) fn queue(&self, id: SubscriberId) -> Option<&ChangeQueue<V>> {
-        self.queues.get(&id)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl<V> Store<V> {
+        pub(in crate::reflector) fn queue(&self, id: SubscriberId) -> Option<&ChangeQueue<V>> {
+            self.queues.get(&id)
+        }
     }
 }

@@ -1,8 +1,8 @@
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
 use crate::error::Result;
@@ -33,16 +33,12 @@ impl<V: Pair> Reflector<V> {
     /// Returns the current content and a stream of all later changes, without gaps or repetitions. If the copy is not
     /// complete yet, the snapshot is empty and the first change contains everything.
     pub fn subscribe(&self) -> (Snapshot<V>, Subscription<V>) {
-        let (id, snapshot) = self.shared().write().subscribe(self.subscriber_changes());
-        (snapshot, Subscription::new(id, self.clone()))
+        let (id, snapshot) = self.shared().write().subscribe(self.options().subscriber_changes);
+        (snapshot, Subscription { id, reflector: self.clone(), ended: false })
     }
 }
 
 impl<V: Pair> Subscription<V> {
-    pub(super) fn new(id: SubscriberId, reflector: Reflector<V>) -> Subscription<V> {
-        Subscription { id, reflector, ended: false }
-    }
-
     /// Returns the next item, or `None` after the last.
     ///
     /// # Errors
@@ -51,21 +47,12 @@ impl<V: Pair> Subscription<V> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<SubscriptionItem<V>>> {
-        poll_fn(|cx| self.poll_item(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the reflector.
     pub fn reflector(&self) -> &Reflector<V> {
         &self.reflector
-    }
-
-    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<SubscriptionItem<V>>>> {
-        if self.ended {
-            return Poll::Ready(None);
-        }
-        let item = ready!(self.reflector.shared().write().poll_take(self.id, cx));
-        self.ended = !matches!(item, Some(Ok(_)));
-        Poll::Ready(item)
     }
 }
 
@@ -79,7 +66,12 @@ impl<V: Pair> Stream for Subscription<V> {
     type Item = Result<SubscriptionItem<V>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_item(cx)
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        let item = ready!(self.reflector.shared().write().poll_take(self.id, cx));
+        self.ended = !matches!(item, Some(Ok(_)));
+        Poll::Ready(item)
     }
 }
 

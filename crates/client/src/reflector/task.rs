@@ -3,19 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
-use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, KeyValue, Revision};
+use crate::keyspace::{KeyValue, Revision};
 use crate::kv::ReadPoint;
 use crate::reason::describe;
-use crate::reflector::entry::{Decode, Decoded, Pair};
+use crate::reflector::entry::{Decoded, Pair};
 use crate::reflector::relist::Relist;
-use crate::reflector::shared::Shared;
-use crate::reflector::status;
+use crate::reflector::shared::SharedCopy;
 use crate::reflector::store::Op;
-use crate::transport::{Backoff, Pauses, Random};
+use crate::reflector::{ReflectBuilder, status};
+use crate::transport::{Backoff, Pauses, Random, sleep_until};
 use crate::watch::{Batch, EventKind, Interruption, Watch, WatchEvent, WatchItem};
 
 /// Maximum delay after a failure.
@@ -28,33 +27,21 @@ const HEALTHY: Duration = Duration::from_secs(30);
 const FIRST_DELAY: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
-/// Options of the copy.
-pub(super) struct Options<V> {
-    pub(super) client: Client,
-    pub(super) range: KeyRange,
-    pub(super) page_entries: Option<usize>,
-    pub(super) decode: Arc<Decode<V>>,
-}
-
 pub(super) struct Task<V: Pair> {
-    client: Client,
-    range: KeyRange,
-    page_entries: Option<usize>,
-    decode: Arc<Decode<V>>,
+    options: ReflectBuilder<V>,
     /// Point of the latest list.
     list: ReadPoint,
     pauses: Pauses,
     random: Random,
-    shared: Arc<Shared<V>>,
+    shared: Arc<SharedCopy<V>>,
 }
 
 impl<V: Pair> Task<V> {
-    pub(super) fn new(options: Options<V>, shared: Arc<Shared<V>>) -> Task<V> {
+    pub(super) fn new(options: ReflectBuilder<V>, shared: Arc<SharedCopy<V>>) -> Task<V> {
         let random = options.client.core().fork_random();
-        let Options { client, range, page_entries, decode } = options;
         let list = Revision::ZERO.into();
         let pauses = Backoff::default().longest(LONGEST_PAUSE).start();
-        Task { client, range, page_entries, decode, list, pauses, random, shared }
+        Task { options, list, pauses, random, shared }
     }
 
     pub(super) async fn run(mut self) {
@@ -72,12 +59,12 @@ impl<V: Pair> Task<V> {
                     Err(error) => error,
                 }
             };
-            if status::is_final(&error) {
+            if error.is_final() {
                 return self.shared.end(error);
             }
             can_watch &= !status::needs_list(&error);
             let pause = self.pauses.after_failure(&mut self.random);
-            tracing::debug!(range = ?self.range, %error, ?pause, list = !can_watch, "reflector is out of sync");
+            tracing::debug!(range = ?self.options.range, %error, ?pause, list = !can_watch, "reflector is out of sync");
             self.shared.out_of_sync(Some(error), Instant::now());
             sleep(pause).await;
         }
@@ -85,11 +72,8 @@ impl<V: Pair> Task<V> {
 
     /// Updates the copy with a new list.
     async fn list(&mut self) -> Result<()> {
-        let mut list = self.client.list(self.range.clone());
-        if let Some(entries) = self.page_entries {
-            list = list.page_entries(entries);
-        }
-        let mut pages = list.pages();
+        let ReflectBuilder { client, range, page_entries, .. } = &self.options;
+        let mut pages = client.list(range.clone()).page_entries(*page_entries).pages();
         let mut relist = Relist::new();
         while let Some(page) = pages.next().await {
             // The store must not be locked during an await, or while the program's decoder runs.
@@ -102,14 +86,14 @@ impl<V: Pair> Task<V> {
         }
         self.list = (&pages).into();
         relist.apply(&mut self.shared.write(), pages.revision());
-        self.shared.publish(status::State::listed);
+        self.shared.publish(status::SyncState::listed);
         Ok(())
     }
 
     /// Updates the copy with a watch, until that fails.
     async fn watch(&mut self) -> Error {
         let revision = self.shared.read().revision();
-        let watch = self.client.watch(self.range.clone()).after(ReadPoint { revision, ..self.list });
+        let watch = self.options.client.watch(self.options.range.clone()).after(ReadPoint { revision, ..self.list });
         let mut watch = match watch.progress().notices().await {
             Ok(watch) => watch,
             Err(error) => return error,
@@ -173,9 +157,9 @@ impl<V: Pair> Task<V> {
     }
 
     fn decode(&self, pair: &KeyValue) -> Decoded<V> {
-        let decoded = (self.decode)(pair.detached());
+        let decoded = (self.options.decode)(pair.detached());
         if let Err(error) = &decoded {
-            let key = self.client.namespace().text(error.pair().key());
+            let key = self.options.client.namespace().text(error.pair().key());
             let revision = error.pair().mod_revision();
             tracing::warn!(key, %revision, reason = %describe(error.reason()), "can't decode a value");
         }
@@ -200,10 +184,7 @@ impl ProgressRequests {
     }
 
     async fn due(&mut self) {
-        match self.due {
-            Some(due) => sleep_until(due).await,
-            None => std::future::pending().await,
-        }
+        sleep_until(self.due).await;
         self.pause = (self.pause * 2).clamp(FIRST_DELAY, MAX_DELAY);
         self.due = Some(Instant::now() + self.pause);
     }

@@ -24,8 +24,10 @@ type Value = Entry<u64>;
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
 fn decode(pair: &KeyValue) -> Decoded<Value> {
-    let decoded = pair.value_str().unwrap().parse::<u64>().map_err(Into::into);
-    Entry::decoded(pair.clone(), decoded)
+    match pair.value_str().unwrap().parse::<u64>() {
+        Ok(value) => Ok(std::sync::Arc::new(Entry { pair: pair.clone(), value })),
+        Err(error) => Err(crate::DecodeError::new(pair.clone(), error.into())),
+    }
 }
 
 fn is_good(pair: &KeyValue) -> bool {

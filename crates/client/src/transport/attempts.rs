@@ -351,7 +351,7 @@ impl<'a> Call<'a> {
     }
 
     fn error(&self, sent: Option<&Sent>, fault: &Fault) -> Error {
-        let mut error = Error::from_fault(fault, false);
+        let mut error = Error::from_fault(fault);
         match (sent, fault) {
             // The call waited in vain for an endpoint or a token. The reason for that is more specific.
             (None, Fault::DeadlineExceeded | Fault::Untrusted) => error = self.core.why_unavailable().unwrap_or(error),

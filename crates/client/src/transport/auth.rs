@@ -85,7 +85,7 @@ impl Auth {
 
     /// Returns the reason why no token is available, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        let failure = || self.login.failures().newest.as_ref().map(|fault| Error::from_fault(fault, false));
+        let failure = || self.login.failures().newest.as_ref().map(Error::from_fault);
         self.login.pool.why_unavailable().or_else(failure)
     }
 

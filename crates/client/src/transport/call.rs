@@ -201,7 +201,7 @@ impl Core {
             let deadline = self.call_timeout.map(|timeout| Instant::now() + timeout);
             self.endpoint_sync.start(self);
             let checked = async {
-                self.auth.token(None).await.map_err(|fault| Error::from_fault(&fault, false))?;
+                self.auth.token(None).await.map_err(|fault| Error::from_fault(&fault))?;
                 self.pool.answers().await;
                 Ok(())
             };

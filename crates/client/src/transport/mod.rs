@@ -68,7 +68,7 @@ pub(crate) use credentials::SecretKind;
 pub(crate) use duration::{bounded, sleep_until};
 pub(crate) use grpc::{NO_LIMIT, require_leader, stub};
 pub(crate) use lifetime::{LeaseGuard, Lifetime};
-#[cfg(feature = "raw")]
+#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub use methods::Unary;
 pub(crate) use observe::Observer;
 pub use observe::{ClientEvent, Counter, Metrics};

@@ -51,7 +51,6 @@ use crate::awaitable::awaitable;
 use crate::client::Client;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind, Result};
-use crate::fault::Fault;
 use crate::transport::{Answered, Connection, Purpose, Retry};
 
 /// Transaction; see [`Client::txn`]. Await it to send it.
@@ -137,11 +136,6 @@ impl Txn {
         Txn { body: self.body.or_else_all(steps), ..self }
     }
 
-    /// Creates a transaction of this client.
-    pub(crate) fn of(client: &Client, body: Nested) -> Txn {
-        Txn { client: client.clone(), body }
-    }
-
     async fn send(self) -> Result<TxnOutcome> {
         Ok(self.send_once().await?.outcome)
     }
@@ -172,16 +166,12 @@ impl Txn {
             return Err(if maybe_applied_before { lost.ambiguous() } else { lost });
         }
         let answer = if is_fenced { fence::unwrap(answer) } else { Some(answer) };
-        match answer.and_then(|answer| namespace.outcome(&self.body, answer)) {
-            Some(outcome) => {
-                self.client.core().newest_revision.observe(outcome.revision);
-                Ok(TxnAnswer { outcome, maybe_applied_before, endpoint })
-            }
-            None => {
-                let fault = Fault::Protocol("the response doesn't match the operations of the transaction");
-                Err(Error::from_fault(&fault, retry != Retry::Always).at(&endpoint))
-            }
-        }
+        let Some(outcome) = answer.and_then(|answer| namespace.outcome(&self.body, answer)) else {
+            let error = Error::unexpected("the response doesn't match the operations of the transaction").at(&endpoint);
+            return Err(if retry == Retry::Always { error } else { error.ambiguous() });
+        };
+        self.client.core().newest_revision.observe(outcome.revision);
+        Ok(TxnAnswer { outcome, maybe_applied_before, endpoint })
     }
 }
 

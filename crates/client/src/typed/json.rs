@@ -1,11 +1,10 @@
-use std::error::Error;
-
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::client::Client;
 use crate::keyspace::IntoBytes;
+use crate::reason::BoxError;
 use crate::typed::codec::Codec;
 use crate::typed::collection::Collection;
 use crate::typed::unknown;
@@ -37,15 +36,15 @@ use crate::typed::unknown;
 pub struct Json;
 
 impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
-    fn encode(&self, value: &T) -> Result<Bytes, Box<dyn Error + Send + Sync>> {
+    fn encode(&self, value: &T) -> Result<Bytes, BoxError> {
         Ok(serde_json::to_vec(value)?.into())
     }
 
-    fn decode(&self, bytes: &[u8]) -> Result<T, Box<dyn Error + Send + Sync>> {
+    fn decode(&self, bytes: &[u8]) -> Result<T, BoxError> {
         Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn encode_over(&self, value: &T, stored: &[u8]) -> Result<Bytes, Box<dyn Error + Send + Sync>> {
+    fn encode_over(&self, value: &T, stored: &[u8]) -> Result<Bytes, BoxError> {
         let reread = |text: &[u8]| serde_json::to_vec(&serde_json::from_slice::<T>(text).ok()?).ok();
         Ok(unknown::keep(stored, serde_json::to_vec(value)?, &reread)?.into())
     }

@@ -16,7 +16,7 @@ use crate::watch::item::{Batch, Interruption, WatchItem};
 #[derive(Clone, Debug)]
 pub(crate) struct Buffer(Arc<Mutex<Inner>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner {
     queue: VecDeque<Entry>,
     /// Total size of the queued batches.
@@ -46,9 +46,10 @@ pub(crate) struct OptionalItems {
     pub(crate) notices: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Stage {
     /// The server has not confirmed the watcher yet.
+    #[default]
     Starting,
     Running,
     Ended,
@@ -75,20 +76,7 @@ pub(crate) struct Taken {
 
 impl Buffer {
     pub(crate) fn new(limit: usize, optional_items: OptionalItems) -> Buffer {
-        Buffer(Arc::new(Mutex::new(Inner {
-            queue: VecDeque::new(),
-            bytes: 0,
-            limit,
-            notices: 0,
-            is_interrupted: false,
-            optional_items,
-            stage: Stage::Starting,
-            paused_until: None,
-            abandoned: false,
-            position: None,
-            waker: None,
-            stream_waker: None,
-        })))
+        Buffer(Arc::new(Mutex::new(Inner { limit, optional_items, ..Inner::default() })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -8,10 +8,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::{KeyRange, Namespace, Revision};
 use crate::kv::ReadPoint;
 use crate::transport::{Core, Purpose, runtime};
-use crate::watch::buffer::OptionalItems;
-use crate::watch::handle::{ProgramRange, Watch};
+use crate::watch::buffer::{Buffer, OptionalItems};
+use crate::watch::handle::Watch;
 use crate::watch::lazy_hub::LazyHub;
-use crate::watch::resume::{Spec, Start};
+use crate::watch::resume::{Spec, Start, Watcher};
 
 /// Watch request; see [`Client::watch`](crate::Client::watch). Await it to start the watch.
 ///
@@ -211,8 +211,13 @@ impl WatchBuilder {
 
     /// Hands the watcher to the hub.
     fn add(&self, spec: Spec) -> Result<Watch> {
-        let seen = ProgramRange { range: self.spec.range.clone(), prefix_len: self.namespace.prefix_len() };
-        Ok(Watch::start(self.hub.get()?, spec, seen, self.buffer_bytes, self.optional_items))
+        let buffer = Buffer::new(self.buffer_bytes, self.optional_items);
+        Ok(Watch::start(
+            self.hub.get()?,
+            Watcher::new(spec, buffer),
+            self.spec.range.clone(),
+            self.namespace.prefix_len(),
+        ))
     }
 
     fn unconfirmed(&self) -> Error {

@@ -148,7 +148,7 @@ impl GroupDriver {
     /// Handles the end of a stream that the client did not close.
     pub(super) fn broke(&mut self, core: &Core, fault: &Fault, now: Instant) {
         let connection = self.connection().cloned();
-        let mut error = Error::from_fault(fault, false);
+        let mut error = Error::from_fault(fault);
         if let Some(connection) = &connection {
             error = error.at(&connection.endpoint);
             self.avoid = Some(connection.index);

@@ -4,13 +4,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
 use crate::error::Result;
 use crate::keyspace::{KeyRange, Revision};
-use crate::watch::buffer::{Buffer, OptionalItems};
-use crate::watch::hub::{HubHandle, WeakHubHandle};
-use crate::watch::resume::{Spec, Watcher, WatcherId};
+use crate::watch::buffer::Buffer;
+use crate::watch::hub::{Command, HubHandle, WeakHubHandle};
+use crate::watch::resume::{Watcher, WatcherId};
 use crate::watch::{WatchEvent, WatchItem};
 
 /// Stream of the changes to a range of keys from a given revision on, without gaps or repetitions, across reconnects
@@ -25,17 +26,13 @@ use crate::watch::{WatchEvent, WatchItem};
 #[must_use = "a watch that is dropped is cancelled"]
 pub struct Watch {
     id: WatcherId,
-    seen: ProgramRange,
+    /// The range as the program sees it.
+    range: KeyRange,
+    /// Length of the namespace prefix in bytes.
+    prefix_len: usize,
     buffer: Buffer,
     hub: HubHandle,
     ended: bool,
-}
-
-/// The watched range as the program sees it.
-pub(super) struct ProgramRange {
-    pub(super) range: KeyRange,
-    /// Length of the namespace prefix in bytes.
-    pub(super) prefix_len: usize,
 }
 
 /// Controls a [`Watch`] from another task. It doesn't keep the watch alive, and has no effect after the watch was
@@ -55,16 +52,9 @@ pub struct WatchEvents {
 }
 
 impl Watch {
-    pub(super) fn start(
-        hub: HubHandle,
-        spec: Spec,
-        seen: ProgramRange,
-        buffer_bytes: usize,
-        optional_items: OptionalItems,
-    ) -> Watch {
-        let buffer = Buffer::new(buffer_bytes, optional_items);
-        let id = hub.add(Watcher::new(spec, buffer.clone()));
-        Watch { id, seen, buffer, hub, ended: false }
+    pub(super) fn start(hub: HubHandle, watcher: Watcher, range: KeyRange, prefix_len: usize) -> Watch {
+        let buffer = watcher.buffer.clone();
+        Watch { id: hub.add(watcher), range, prefix_len, buffer, hub, ended: false }
     }
 
     /// Waits until the server has confirmed the watcher.
@@ -77,12 +67,12 @@ impl Watch {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<WatchItem>> {
-        poll_fn(|cx| self.poll_item(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the watched range.
     pub fn range(&self) -> &KeyRange {
-        &self.seen.range
+        &self.range
     }
 
     /// Returns the last revision that was completely taken from the stream. After a restart, the program can continue
@@ -119,32 +109,20 @@ impl Watch {
     pub fn into_events(self) -> WatchEvents {
         WatchEvents { watch: self, batch: Vec::new().into_iter() }
     }
-
-    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<WatchItem>>> {
-        if self.ended {
-            return Poll::Ready(None);
-        }
-        let taken = ready!(self.buffer.poll_next(cx));
-        if taken.drained {
-            self.hub.drained(self.id);
-        }
-        self.ended = !matches!(taken.item, Some(Ok(_)));
-        Poll::Ready(taken.item.map(|item| item.map(|item| item.without(self.seen.prefix_len))))
-    }
 }
 
 impl WatchControl {
     /// Ends the watch. Events that were already received can still be taken; then the stream ends without an error.
     pub fn cancel(&self) {
         self.buffer.end(None);
-        self.hub.remove(self.id);
+        self.hub.send(Command::Remove(self.id));
     }
 
     /// Requests a progress notification from the server, without waiting for it. It advances the position, and is
     /// yielded as [`WatchItem::Progress`] if [`progress`](crate::request::WatchBuilder::progress) is enabled. Has no
     /// effect with etcd before 3.4.25 and 3.5.8, which may send progress notifications ahead of earlier events.
     pub fn request_progress(&self) {
-        self.hub.request_progress(self.id);
+        self.hub.send(Command::RequestProgress(self.id));
     }
 
     /// Like [`Watch::position`]. If events are taken one by one, save [`WatchEvents::position`] instead, because this
@@ -158,7 +136,7 @@ impl Drop for Watch {
     fn drop(&mut self) {
         // The order matters: a watcher that is moving between two groups is in neither of them.
         self.buffer.abandon();
-        self.hub.remove(self.id);
+        self.hub.send(Command::Remove(self.id));
     }
 }
 
@@ -166,7 +144,15 @@ impl Stream for Watch {
     type Item = Result<WatchItem>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_item(cx)
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        let taken = ready!(self.buffer.poll_next(cx));
+        if taken.drained {
+            self.hub.send(Command::Drained(self.id));
+        }
+        self.ended = !matches!(taken.item, Some(Ok(_)));
+        Poll::Ready(taken.item.map(|item| item.map(|item| item.without(self.prefix_len))))
     }
 }
 
@@ -182,7 +168,7 @@ impl WatchEvents {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<WatchEvent>> {
-        poll_fn(|cx| self.poll_event(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the last revision that was yielded completely. After processing its events, the program can continue
@@ -194,27 +180,23 @@ impl WatchEvents {
             None => self.watch.position(),
         }
     }
-
-    fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<WatchEvent>>> {
-        loop {
-            if let Some(event) = self.batch.next() {
-                return Poll::Ready(Some(Ok(event)));
-            }
-            match ready!(self.watch.poll_item(cx)) {
-                Some(Ok(WatchItem::Events(batch))) => self.batch = batch.into_iter(),
-                Some(Ok(_)) => {}
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => return Poll::Ready(None),
-            }
-        }
-    }
 }
 
 impl Stream for WatchEvents {
     type Item = Result<WatchEvent>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_event(cx)
+        loop {
+            if let Some(event) = self.batch.next() {
+                return Poll::Ready(Some(Ok(event)));
+            }
+            match ready!(self.watch.poll_next_unpin(cx)) {
+                Some(Ok(WatchItem::Events(batch))) => self.batch = batch.into_iter(),
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                None => return Poll::Ready(None),
+            }
+        }
     }
 }
 
@@ -226,10 +208,7 @@ impl FusedStream for WatchEvents {
 
 impl fmt::Debug for Watch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch")
-            .field("range", &self.seen.range)
-            .field("position", &self.position())
-            .finish_non_exhaustive()
+        f.debug_struct("Watch").field("range", &self.range).field("position", &self.position()).finish_non_exhaustive()
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::error::{Error, ErrorKind, Result};
 use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
 use crate::keyspace::{Revision, revision};
-use crate::transport::{Activity, Connection, Core, Purpose, Random, Retry};
+use crate::transport::{Activity, Connection, Core, Purpose, Random, Retry, sleep_until};
 use crate::watch::group_driver::{GroupDriver, StreamTask};
 use crate::watch::resume::{Action, Distance, GroupOptions, ServerVersion, Watcher, WatcherGroup, WatcherId};
 use crate::watch::stream::{self, Report};
@@ -54,7 +54,7 @@ pub(crate) struct Counts {
 
 /// Command from the program.
 #[derive(Debug)]
-enum Command {
+pub(super) enum Command {
     Add(WatcherId, Box<Watcher>),
     Remove(WatcherId),
     Drained(WatcherId),
@@ -75,7 +75,8 @@ struct Hub {
     /// Watchers that wait for a new token, by the task that fetches it.
     awaiting_token: HashMap<task::Id, (WatcherId, Box<Watcher>)>,
     token_fetches: JoinSet<Result<u64>>,
-    groups: HashMap<GroupId, GroupDriver>,
+    /// Oldest first. The fixed order keeps simulations reproducible.
+    groups: BTreeMap<GroupId, GroupDriver>,
     groups_created: GroupId,
     group_of: HashMap<WatcherId, GroupId>,
     newest_token: u64,
@@ -108,7 +109,7 @@ impl HubHandle {
             reporter,
             awaiting_token: HashMap::new(),
             token_fetches: JoinSet::new(),
-            groups: HashMap::new(),
+            groups: BTreeMap::new(),
             groups_created: 0,
             group_of: HashMap::new(),
             newest_token: 0,
@@ -128,23 +129,14 @@ impl HubHandle {
         id
     }
 
-    // If the hub has ended, so have all watchers, and these commands have no effect.
-
-    pub(crate) fn remove(&self, id: WatcherId) {
-        self.commands.send(Command::Remove(id)).ok();
-    }
-
-    pub(crate) fn drained(&self, id: WatcherId) {
-        self.commands.send(Command::Drained(id)).ok();
+    /// Sends a command. If the hub has ended, so have all watchers, and it has no effect.
+    pub(super) fn send(&self, command: Command) {
+        self.commands.send(command).ok();
     }
 
     /// Returns false once the hub has ended, for example with its runtime.
     pub(crate) fn is_running(&self) -> bool {
         !self.commands.is_closed()
-    }
-
-    pub(crate) fn close(&self) {
-        self.commands.send(Command::Close).ok();
     }
 
     pub(crate) fn downgrade(&self) -> WeakHubHandle {
@@ -153,15 +145,7 @@ impl HubHandle {
 }
 
 impl WeakHubHandle {
-    pub(crate) fn remove(&self, id: WatcherId) {
-        self.send(Command::Remove(id));
-    }
-
-    pub(crate) fn request_progress(&self, id: WatcherId) {
-        self.send(Command::RequestProgress(id));
-    }
-
-    fn send(&self, command: Command) {
+    pub(super) fn send(&self, command: Command) {
         if let Some(commands) = self.0.upgrade() {
             commands.send(command).ok();
         }
@@ -172,19 +156,16 @@ impl Hub {
     async fn run(mut self) {
         loop {
             let wake_at = self.groups.values().filter_map(|driver| driver.group.wake_at()).min();
-            let wake = async {
-                match wake_at {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 // The order is fixed for reproducible simulations. Responses come last, since there is always another
                 // one.
                 biased;
                 command = self.commands.recv() => match command {
                     Some(Command::Close) | None => return,
-                    Some(command) => self.handle_command(command),
+                    Some(Command::Add(id, watcher)) => self.assign(id, *watcher),
+                    Some(Command::Remove(id)) => self.remove(id),
+                    Some(Command::Drained(id)) => self.in_group_of(id, |group, now| group.drained(id, now)),
+                    Some(Command::RequestProgress(id)) => self.in_group_of(id, WatcherGroup::request_progress),
                 },
                 Some(fetched) = self.token_fetches.join_next_with_id() => self.rejoin(fetched),
                 Some(ended) = self.tasks.join_next() => {
@@ -194,31 +175,30 @@ impl Hub {
                         return;
                     }
                 }
-                () = wake => self.tick(),
+                () = sleep_until(wake_at) => self.tick(),
                 Ok(()) = self.endpoints.changed() => self.endpoints_changed(),
                 Some((group, epoch, report)) = self.reports.recv() => self.handle_report(group, epoch, report),
             }
         }
     }
 
-    fn handle_command(&mut self, command: Command) {
-        let id = match command {
-            Command::Add(id, watcher) => return self.assign(id, *watcher),
-            Command::Close => return,
-            Command::Remove(id) | Command::Drained(id) | Command::RequestProgress(id) => id,
-        };
-        let Some(&group) = self.group_of.get(&id) else { return };
-        if matches!(command, Command::Remove(_)) {
-            self.group_of.remove(&id);
-            self.counts().watchers = self.group_of.len();
+    /// Changes the group of a watcher, if it has one.
+    fn in_group_of(&mut self, id: WatcherId, change: impl FnOnce(&mut WatcherGroup, Instant)) {
+        if let Some(&group) = self.group_of.get(&id)
+            && let Some(driver) = self.groups.get_mut(&group)
+        {
+            change(&mut driver.group, Instant::now());
+            self.run_actions(group);
         }
-        let Some(driver) = self.groups.get_mut(&group) else { return };
-        match command {
-            Command::Remove(id) => driver.group.remove(id),
-            Command::Drained(id) => driver.group.drained(id, Instant::now()),
-            _ => driver.group.request_progress(Instant::now()),
+    }
+
+    fn remove(&mut self, id: WatcherId) {
+        let Some(group) = self.group_of.remove(&id) else { return };
+        self.counts().watchers = self.group_of.len();
+        if let Some(driver) = self.groups.get_mut(&group) {
+            driver.group.remove(id);
+            self.run_actions(group);
         }
-        self.run_actions(group);
     }
 
     /// Assigns a watcher to a group of the same kind with free capacity and the newest token, or to a new group.
@@ -234,7 +214,7 @@ impl Hub {
                 && driver.token.is_none_or(|token| token >= newest_token)
         };
         // The oldest group with room, so that others can become empty.
-        let fitting = self.groups.iter_mut().filter(|(_, driver)| fits(driver)).min_by_key(|(id, _)| **id);
+        let fitting = self.groups.iter_mut().find(|(_, driver)| fits(driver));
         let (group, driver) = match fitting {
             Some((group, driver)) => (*group, driver),
             None => self.new_group(distance),
@@ -249,7 +229,7 @@ impl Hub {
         self.groups_created += 1;
         let group = WatcherGroup::new(self.options, self.random.fork());
         let driver = GroupDriver::new(group, distance);
-        (self.groups_created, self.groups.entry(self.groups_created).insert_entry(driver).into_mut())
+        (self.groups_created, self.groups.entry(self.groups_created).or_insert(driver))
     }
 
     /// Moves half of a group's watchers to a new group. One of them causes a response above the message size limit, and
@@ -288,8 +268,7 @@ impl Hub {
     fn tick(&mut self) {
         let now = Instant::now();
         let due = self.groups.iter().filter(|(_, driver)| driver.group.wake_at().is_some_and(|at| at <= now));
-        let mut due: Vec<_> = due.map(|(id, _)| *id).collect();
-        due.sort_unstable();
+        let due: Vec<_> = due.map(|(id, _)| *id).collect();
         for id in due {
             if let Some(driver) = self.groups.get_mut(&id) {
                 driver.tick(&self.core, now);
@@ -301,8 +280,7 @@ impl Hub {
     /// Handles endpoints that were added, removed or have recovered.
     fn endpoints_changed(&mut self) {
         let gone = |driver: &GroupDriver| driver.endpoint().is_some_and(|index| !self.core.pool.has(index));
-        let mut stranded: Vec<_> = self.groups.iter().filter(|(_, driver)| gone(driver)).map(|(id, _)| *id).collect();
-        stranded.sort_unstable();
+        let stranded: Vec<_> = self.groups.iter().filter(|(_, driver)| gone(driver)).map(|(id, _)| *id).collect();
         for id in stranded {
             self.move_stream(id);
         }
@@ -381,7 +359,13 @@ impl Hub {
     /// Executes the actions of a group, and removes it when it is no longer needed.
     fn run_actions(&mut self, id: GroupId) {
         while let Some(driver) = self.groups.get_mut(&id) {
-            let Some(action) = driver.group.next_action() else { break };
+            let Some(action) = driver.group.next_action() else {
+                driver.report_changes(&self.core);
+                if driver.group.is_empty() {
+                    self.groups.remove(&id);
+                }
+                return;
+            };
             match action {
                 Action::Open => self.open(id),
                 Action::Close => {
@@ -409,12 +393,6 @@ impl Hub {
                 }
                 Action::Distant(watcher_id, watcher) => self.assign(watcher_id, *watcher),
             }
-        }
-        if let Some(driver) = self.groups.get_mut(&id) {
-            driver.report_changes(&self.core);
-        }
-        if self.groups.get(&id).is_some_and(|driver| driver.group.is_empty()) {
-            self.groups.remove(&id);
         }
     }
 
@@ -485,7 +463,7 @@ impl Hub {
                     Ok(token) if needs_another && Some(token.number) == refused => {}
                     Ok(token) => return Ok(token.number),
                     Err(fault) => {
-                        let error = Error::from_fault(&fault, false);
+                        let error = Error::from_fault(&fault);
                         if !error.is_recoverable() && fault.reaction() != Reaction::RetryWhenAuthSettles {
                             return Err(error);
                         }

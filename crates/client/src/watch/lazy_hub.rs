@@ -4,16 +4,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::transport::Core;
-use crate::watch::hub::{Counts, HubHandle};
+use crate::watch::hub::{Command, Counts, HubHandle};
 
 /// The hub of a client and its clones, started on demand.
 pub(crate) struct LazyHub {
     core: Arc<Core>,
-    state: Mutex<State>,
+    state: Mutex<HubState>,
     counts: Arc<Mutex<Counts>>,
 }
 
-enum State {
+enum HubState {
     NotStarted,
     Running(HubHandle),
     Closed,
@@ -21,18 +21,18 @@ enum State {
 
 impl LazyHub {
     pub(crate) fn new(core: Arc<Core>) -> LazyHub {
-        LazyHub { core, state: Mutex::new(State::NotStarted), counts: Arc::default() }
+        LazyHub { core, state: Mutex::new(HubState::NotStarted), counts: Arc::default() }
     }
 
     /// Returns the running hub. Starts it for the first watch, and again if it has panicked.
     pub(super) fn get(&self) -> Result<HubHandle> {
         let mut state = self.state();
         match &*state {
-            State::Running(hub) if hub.is_running() => Ok(hub.clone()),
-            State::Closed => Err(Error::new(ErrorKind::Closed)),
-            State::NotStarted | State::Running(_) => {
+            HubState::Running(hub) if hub.is_running() => Ok(hub.clone()),
+            HubState::Closed => Err(Error::new(ErrorKind::Closed)),
+            HubState::NotStarted | HubState::Running(_) => {
                 let hub = HubHandle::start(self.core.clone(), self.counts.clone());
-                *state = State::Running(hub.clone());
+                *state = HubState::Running(hub.clone());
                 Ok(hub)
             }
         }
@@ -40,8 +40,8 @@ impl LazyHub {
 
     /// Ends all watches, and refuses new ones.
     pub(crate) fn close(&self) {
-        if let State::Running(hub) = std::mem::replace(&mut *self.state(), State::Closed) {
-            hub.close();
+        if let HubState::Running(hub) = std::mem::replace(&mut *self.state(), HubState::Closed) {
+            hub.send(Command::Close);
         }
     }
 
@@ -50,7 +50,7 @@ impl LazyHub {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, HubState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -43,7 +43,6 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
 ) -> Result<(), Fault> {
     let token = core.auth.token(refused).await?;
     let connection = core.pool.connection(Purpose::Watch, avoid).await;
-    let endpoint = connection.endpoint.clone();
     let called = connection.clone();
     let fault = |status| called.fault(&status);
     let mut request = Request::new(UnboundedReceiverStream::new(requests));
@@ -64,5 +63,5 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
             poll_fn(|cx| buffer.poll_room(cx)).await;
         }
     }
-    Err(Fault::Connection { endpoint: endpoint.to_string(), reason: "the server ended the stream".into() })
+    Err(Fault::Connection { endpoint: called.endpoint.to_string(), reason: "the server ended the stream".into() })
 }

@@ -2,7 +2,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::Revision;
 use crate::txn::stm::sets::{Sets, pairs_by_key};
-use crate::txn::{Nested, Txn, TxnAnswer, get};
+use crate::txn::{TxnAnswer, get};
 
 /// Outcome of a run.
 pub(super) enum CommitResult {
@@ -19,8 +19,7 @@ pub(super) async fn commit(client: &Client, sets: Sets) -> Result<CommitResult> 
         return Ok(CommitResult::Done(sets.first.unwrap_or(Revision::ZERO)));
     }
     let keys = sets.keys();
-    let body = Nested::default().when_all(sets.conditions()).then_all(sets.steps()).or_else_all(keys.iter().map(get));
-    let txn = Txn::of(client, body);
+    let txn = client.txn().when_all(sets.conditions()).then_all(sets.steps()).or_else_all(keys.iter().map(get));
     let sent = if sets.at_most_once() { txn.send_guarded().await } else { txn.send_once().await };
     let TxnAnswer { outcome, maybe_applied_before, endpoint } = sent?;
     if outcome.succeeded {
@@ -31,5 +30,5 @@ pub(super) async fn commit(client: &Client, sets: Sets) -> Result<CommitResult> 
         let text = "what was read is changed: by a commit without an answer, or by somebody else";
         return Err(Error::with(ErrorKind::Ambiguous, text).at(&endpoint));
     }
-    Ok(CommitResult::Conflict(Sets::after_conflict(sets.isolation(), now, outcome.revision)))
+    Ok(CommitResult::Conflict(Sets::after_conflict(sets.isolation, now, outcome.revision)))
 }

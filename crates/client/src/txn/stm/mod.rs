@@ -10,11 +10,11 @@ mod commit;
 mod sets;
 mod transaction;
 
-use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use futures_core::future::BoxFuture;
 use stentor_proto::debug_fields;
 
 use crate::client::Client;
@@ -63,8 +63,7 @@ pub struct Stm<'f, T> {
     attempts: u32,
 }
 
-type Run<'f, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'f>>;
-type Body<'f, T> = Box<dyn FnMut(Transaction) -> Run<'f, T> + Send + 'f>;
+type Body<'f, T> = Box<dyn FnMut(Transaction) -> BoxFuture<'f, Result<T>> + Send + 'f>;
 
 /// Default maximum number of runs.
 const ATTEMPTS: u32 = 64;
@@ -156,7 +155,7 @@ impl<T> Stm<'_, T> {
         let mut pauses = client.core().backoff.start();
         let mut sets = Sets::new(isolation);
         for attempt in 1..=attempts {
-            let transaction = Transaction::new(&client, isolation, sets);
+            let transaction = Transaction::new(&client, sets);
             if !prefetch.is_empty() {
                 match transaction.fetch(&prefetch).await {
                     Err(error) if !transaction.is_overtaken() => return Err(error),

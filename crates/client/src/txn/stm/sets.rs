@@ -59,9 +59,9 @@ pub(super) enum Write {
 }
 
 /// Read and write sets of one run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Sets {
-    isolation: Isolation,
+    pub(super) isolation: Isolation,
     pub(super) reads: Pairs,
     pub(super) writes: BTreeMap<Bytes, Write>,
     /// Revision of the first read, and of all reads if the isolation level requires a snapshot.
@@ -82,8 +82,7 @@ enum Guard {
 
 impl Sets {
     pub(super) fn new(isolation: Isolation) -> Sets {
-        let (reads, writes, known) = (Pairs::new(), BTreeMap::new(), Pairs::new());
-        Sets { isolation, reads, writes, first: None, known }
+        Sets { isolation, ..Sets::default() }
     }
 
     /// Creates the sets for a retry that starts with the pairs found by the conflict at `revision`.
@@ -187,10 +186,6 @@ impl Sets {
             (Isolation::SerializableSnapshot, None) => self.first.map(Guard::NotAfter),
             (Isolation::Serializable | Isolation::RepeatableReads, None) => None,
         }
-    }
-
-    pub(super) fn isolation(&self) -> Isolation {
-        self.isolation
     }
 }
 

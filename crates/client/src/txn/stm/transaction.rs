@@ -13,9 +13,9 @@ use crate::txn::stm::sets::{Isolation, Sets, Write, pairs_by_key};
 /// Handle through which the function of [`Client::stm`](crate::Client::stm) reads and writes in one run of the
 /// transaction. Clones refer to the same run.
 #[derive(Clone)]
-pub struct Transaction(Arc<Shared>);
+pub struct Transaction(Arc<Attempt>);
 
-struct Shared {
+struct Attempt {
     client: Client,
     isolation: Isolation,
     run: Mutex<Option<Running>>,
@@ -31,9 +31,10 @@ pub(super) struct Running {
 }
 
 impl Transaction {
-    pub(super) fn new(client: &Client, isolation: Isolation, sets: Sets) -> Transaction {
+    pub(super) fn new(client: &Client, sets: Sets) -> Transaction {
+        let isolation = sets.isolation;
         let run = Mutex::new(Some(Running { sets, overtaken: false }));
-        Transaction(Arc::new(Shared { client: client.clone(), isolation, run, fetching: Default::default() }))
+        Transaction(Arc::new(Attempt { client: client.clone(), isolation, run, fetching: Default::default() }))
     }
 
     /// Returns the value of a key, including the writes of this run, or `None` if the key doesn't exist.

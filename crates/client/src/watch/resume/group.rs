@@ -211,8 +211,7 @@ impl WatcherGroup {
                     return self.abandon_stream("the server does not answer on this stream", now);
                 }
                 open.creates.sent(None, now);
-                let ping = RequestUnion::CreateRequest(ping(open.cluster));
-                self.actions.push_back(Action::Send(WatchRequest { request_union: Some(ping) }));
+                self.actions.push_back(send(RequestUnion::CreateRequest(ping(open.cluster))));
             }
             StreamState::Open(open) if open.progress.wake_at() <= now => {
                 // A member that merely lags has caught up by now. This one may have another history than the member
@@ -236,6 +235,13 @@ impl WatcherGroup {
         }
     }
 
+    /// Replaces a stream that answers, but can't be trusted. All watchers resume at their cursors.
+    fn replace_stream(&mut self, kind: ErrorKind, why: &str, now: Instant) {
+        self.actions.push_back(Action::Close);
+        self.broke(Error::with(kind, why), now, now);
+    }
+
+    /// Replaces a stream that makes no progress.
     fn abandon_stream(&mut self, why: &str, now: Instant) {
         let last_heard = if let StreamState::Open(open) = &self.stream { open.creates.last_heard } else { now };
         self.counters.silent_streams += 1;
@@ -292,8 +298,7 @@ impl WatcherGroup {
     }
 
     fn send_progress_request(&mut self) {
-        let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        self.actions.push_back(Action::Send(WatchRequest { request_union: Some(request) }));
+        self.actions.push_back(send(RequestUnion::ProgressRequest(WatchProgressRequest {})));
         // The notification is ignored unless the version is known.
         self.request_version();
     }
@@ -356,14 +361,17 @@ impl WatcherGroup {
             return;
         }
         self.counters.breaks += 1;
-        self.read = None;
         self.last_heard = last_heard;
-        let why = Interruption::Broken { error, since: last_heard.into_std() };
-        for watcher in self.watchers.values_mut() {
-            self.counters.torn_revisions += u64::from(watcher.interrupt(&why, last_heard));
-        }
+        self.interrupt_all(&Interruption::Broken { error, since: last_heard.into_std() }, last_heard);
         let pause = self.pauses.after_failure(&mut self.random);
         self.stream = StreamState::Waiting { until: now + pause };
+    }
+
+    fn interrupt_all(&mut self, why: &Interruption, since: Instant) {
+        self.read = None;
+        for watcher in self.watchers.values_mut() {
+            self.counters.torn_revisions += u64::from(watcher.interrupt(why, since));
+        }
     }
 
     /// Removes half of the watchers, for another group. Called while there is no stream.
@@ -377,10 +385,7 @@ impl WatcherGroup {
         if !matches!(self.stream, StreamState::Open(_)) || self.watchers.is_empty() {
             return false;
         }
-        self.read = None;
-        for watcher in self.watchers.values_mut() {
-            self.counters.torn_revisions += u64::from(watcher.interrupt(&Interruption::Moved, now));
-        }
+        self.interrupt_all(&Interruption::Moved, now);
         self.stream = StreamState::Opening;
         self.actions.extend([Action::Close, Action::Open]);
         true
@@ -472,7 +477,7 @@ impl WatcherGroup {
         match watcher.receive(response.events, response.fragment, &mut self.counters.stale_events) {
             Delivery::Done => copy.into_iter().for_each(|copy| watcher.buffer.response(copy)),
             Delivery::Overflow => self.pause(id, now),
-            Delivery::Invalid(reason) => self.protocol_error(reason, now),
+            Delivery::Invalid(reason) => self.replace_stream(ErrorKind::Protocol, reason, now),
             Delivery::Failed => self.end(id, Error::internal()),
         }
     }
@@ -634,8 +639,7 @@ impl WatcherGroup {
             watcher.phase = Phase::Creating;
             watcher.creation = Creation { requests: open.progress.requests(), revision: None };
             open.creates.sent(Some(*id), now);
-            let create = RequestUnion::CreateRequest(create);
-            self.actions.push_back(Action::Send(WatchRequest { request_union: Some(create) }));
+            self.actions.push_back(send(RequestUnion::CreateRequest(create)));
         }
         if let Some(id) = without_cursor {
             // The server would choose the start, and events before that would be lost.
@@ -648,7 +652,7 @@ impl WatcherGroup {
     fn create_answered(&mut self, response: &WatchResponse, now: Instant) {
         let StreamState::Open(open) = &mut self.stream else { return };
         let Some(slot) = open.creates.answered() else {
-            return self.protocol_error("an answer to a create that was never sent", now);
+            return self.replace_stream(ErrorKind::Protocol, "an answer to a create that was never sent", now);
         };
         let refused = response.canceled || response.compact_revision > 0;
         match slot {
@@ -658,14 +662,13 @@ impl WatcherGroup {
             Some(id) => {
                 if open.ids.contains_key(&response.watch_id) {
                     // Events of two watchers with the same id can't be distinguished.
-                    return self.protocol_error("two watchers with the same id", now);
+                    return self.replace_stream(ErrorKind::Protocol, "two watchers with the same id", now);
                 }
                 self.created(id, response, now);
             }
         }
         if response.canceled && response.watch_id != NO_WATCHER && !self.watchers.is_empty() {
-            self.actions.push_back(Action::Close);
-            return self.broke(Error::with(ErrorKind::Unavailable, "the server may have silenced a watcher"), now, now);
+            return self.replace_stream(ErrorKind::Unavailable, "the server may have silenced a watcher", now);
         }
         self.send_creates(now);
     }
@@ -689,15 +692,12 @@ impl WatcherGroup {
             self.end(id, error);
         }
     }
-
-    /// Replaces the stream because the server has violated the protocol. All watchers resume at their cursors.
-    fn protocol_error(&mut self, reason: &str, now: Instant) {
-        self.actions.push_back(Action::Close);
-        self.broke(Error::with(ErrorKind::Protocol, reason), now, now);
-    }
 }
 
 fn cancel(watch_id: i64) -> Action {
-    let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
-    Action::Send(WatchRequest { request_union: Some(cancel) })
+    send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+}
+
+fn send(request: RequestUnion) -> Action {
+    Action::Send(WatchRequest { request_union: Some(request) })
 }

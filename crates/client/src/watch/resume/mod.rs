@@ -21,8 +21,6 @@ mod version;
 mod watcher;
 
 #[cfg(test)]
-mod model;
-#[cfg(test)]
 mod tests;
 
 pub(crate) use group::{Action, Counters, GroupOptions, WatcherGroup};

@@ -25,29 +25,26 @@ impl Default for ProgressOptions {
 #[derive(Debug)]
 pub(crate) struct Progress {
     options: ProgressOptions,
-    state: State,
+    /// Time of the next request.
+    due: Instant,
+    /// True while a request is unanswered.
+    is_waiting: bool,
     /// Number of progress requests on this stream.
     requests: u64,
     /// The newest progress notification answers this request or a later one. Some requests are never answered.
     answered: u64,
 }
 
-#[derive(Debug)]
-enum State {
-    Idle { until: Instant },
-    Requested { at: Instant },
-}
-
 impl Progress {
     pub(crate) fn new(options: ProgressOptions, now: Instant, random: &mut Random) -> Progress {
-        let state = State::Idle { until: now + options.pause(random) };
-        Progress { options, state, requests: 0, answered: 0 }
+        Progress { options, due: now + options.pause(random), is_waiting: false, requests: 0, answered: 0 }
     }
 
     /// Records the answer to a progress request.
     pub(crate) fn answered(&mut self, now: Instant, random: &mut Random) {
         self.answered += 1;
-        self.state = State::Idle { until: now + self.options.pause(random) };
+        self.due = now + self.options.pause(random);
+        self.is_waiting = false;
     }
 
     /// Returns the number of progress requests so far.
@@ -69,16 +66,14 @@ impl Progress {
     /// Records a request. Those of the program don't postpone the repetition of an earlier one.
     pub(crate) fn asked(&mut self, now: Instant) {
         self.requests += 1;
-        if matches!(self.state, State::Idle { .. }) || self.wake_at() <= now {
-            self.state = State::Requested { at: now };
+        if !self.is_waiting || self.due <= now {
+            self.due = now + self.options.patience;
+            self.is_waiting = true;
         }
     }
 
     pub(crate) fn wake_at(&self) -> Instant {
-        match self.state {
-            State::Idle { until } => until,
-            State::Requested { at } => at + self.options.patience,
-        }
+        self.due
     }
 }
 

@@ -1,6 +1,8 @@
 //! Random runs of a group against a model of the servers. Each watcher must receive the store's history from its start
 //! on, or end with a justified error. The runs measure their coverage.
 
+mod model;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -9,6 +11,7 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use tokio::time::Instant;
 
+use self::model::{DENIED, Store, Stream};
 use super::*;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind};
@@ -16,8 +19,6 @@ use crate::keyspace::{KeyRange, Revision};
 use crate::transport::{Backoff, Random};
 use crate::watch::buffer::{Buffer, OptionalItems};
 use crate::watch::resume::group::Counters;
-use crate::watch::resume::model;
-use crate::watch::resume::model::{DENIED, Store, Stream};
 use crate::watch::resume::progress::ProgressOptions;
 use crate::watch::{WatchEvent, WatchItem};
 
