@@ -125,6 +125,7 @@ impl Ownership {
             };
             match step.await {
                 Ok(true) => return Ok(()),
+                // Look again: the predecessor may have been a waiter that gave up, while an older key remains.
                 Ok(false) => pauses.reset(),
                 Err(error) if can_retry(&error) => {
                     tracing::debug!(key = ?self.key(), %error, "still waiting in the queue");
@@ -138,6 +139,7 @@ impl Ownership {
     /// Returns the key just before this one, and a revision at which it existed.
     async fn predecessor(&self) -> Result<Option<(Bytes, Revision)>> {
         let before = list(self.queue.clone()).created_before(self.created).newest_first().limit(1).keys_only();
+        // One transaction, so that the own key is known to exist at the revision at which it has no predecessor.
         let outcome = self.key.client.txn().then(get(self.key())).then(before).await?;
         match outcome.pair(0) {
             Some(own) if own.create_revision() == self.created => {}
@@ -172,6 +174,8 @@ async fn join(
     let prefix = prefix(name);
     let key = Bytes::from([&prefix[..], lease.id().to_string().as_bytes()].concat());
     let claimed_name = client.namespace().key(key.clone())?;
+    // Claim the key before creating it. Tasks that share a lease have the same key, and `create` takes over an existing
+    // one, so both would hold the lock.
     let claim = match wait {
         Wait::ForTurn => lease.claims().claim(&claimed_name).await,
         Wait::Never => match lease.claims().try_claim(&claimed_name) {

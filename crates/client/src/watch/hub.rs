@@ -321,6 +321,7 @@ impl Hub {
                 driver.group.read_done(number, current, cluster, now);
             }
             Report::Read { number, found: Err(error) } => driver.group.read_failed(number, &error, now),
+            // Ids of watchers are per stream, so a response of the previous stream could reach the wrong watcher.
             _ if late => return,
             // The group may contain watchers that were refused because of this token.
             Report::Opened(opened) if opened.token < self.newest_token => {

@@ -55,6 +55,7 @@ impl Creates {
     }
 
     pub(super) fn abandon(&mut self, id: WatcherId) {
+        // The slot stays, since answers are matched by order. Without it, the next watcher would get this answer.
         for slot in &mut self.in_flight {
             if *slot == Some(id) {
                 *slot = None;

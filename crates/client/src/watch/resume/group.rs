@@ -353,6 +353,7 @@ impl WatcherGroup {
     /// of the server's last sign of life.
     pub(crate) fn broke(&mut self, error: Error, last_heard: Instant, now: Instant) {
         match &self.stream {
+            // Opening alone doesn't reset the pauses: a member that ends each stream at once would cause a busy loop.
             StreamState::Open(open) if now.duration_since(open.since) >= HEALTHY_AFTER => self.pauses.reset(),
             _ => {}
         }
@@ -368,6 +369,7 @@ impl WatcherGroup {
     }
 
     fn interrupt_all(&mut self, why: &Interruption, since: Instant) {
+        // A read from before the interruption can't show whether the store was replaced during it.
         self.read = None;
         for watcher in self.watchers.values_mut() {
             self.counters.torn_revisions += u64::from(watcher.interrupt(why, since));
@@ -403,6 +405,7 @@ impl WatcherGroup {
         self.read_pauses.reset();
         for id in read.watchers {
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
+            // The cluster comes first, since revisions of different clusters can't be compared.
             match watcher.check_cluster(cluster).and_then(|()| watcher.store_is_at(current)) {
                 Err(error) => self.end(id, error),
                 Ok(()) if watcher.becomes_distant(current) => self.remove_distant(id),
@@ -448,6 +451,7 @@ impl WatcherGroup {
         let current = revision(header.revision);
         open.cluster = open.cluster.max(cluster);
         open.reached = open.reached.max(current);
+        // First, since a refusal has the id -1 too, and must take its request out of the queue.
         if response.created {
             return self.create_answered(&response, now);
         }
@@ -473,6 +477,7 @@ impl WatcherGroup {
             self.counters.progress_notifications += u64::from(watcher.progress(current));
             return;
         }
+        // Before `receive` moves the cursor, by which the copy is filtered.
         let copy = watcher.for_program(&response);
         match watcher.receive(response.events, response.fragment, &mut self.counters.stale_events) {
             Delivery::Done => copy.into_iter().for_each(|copy| watcher.buffer.response(copy)),
@@ -486,6 +491,7 @@ impl WatcherGroup {
     fn progress_notified(&mut self, current: Revision, cluster: u64, now: Instant) {
         let StreamState::Open(open) = &mut self.stream else { return };
         open.progress.answered(now, &mut self.random);
+        // Old versions let the notification overtake events (etcd issue 15220), which the cursor would then skip.
         let trusted = open.version.is_some_and(ServerVersion::answers_progress_in_order);
         self.counters.untrusted_notifications += u64::from(!trusted);
         // etcd may send a progress notification after the response to a later create request. It doesn't cover that
@@ -513,6 +519,7 @@ impl WatcherGroup {
     fn pause(&mut self, id: WatcherId, now: Instant) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         self.counters.overflows += 1;
+        // `interrupt` overwrites the phase, which has the id that the cancellation needs.
         let phase = watcher.phase;
         watcher.interrupt(&Interruption::SlowConsumer, now);
         if !watcher.buffer.pause() {
@@ -598,6 +605,7 @@ impl WatcherGroup {
 
     /// Starts the next steps: a read for the watchers that need one, and creation of the others.
     fn advance(&mut self, now: Instant) {
+        // The read waits for the stream. Opening can take as long as an outage, in which the store may be replaced.
         if !matches!(self.stream, StreamState::Open(_)) {
             return;
         }
@@ -608,6 +616,8 @@ impl WatcherGroup {
     }
 
     fn start_read(&mut self) {
+        // Watchers that arrive later wait for the next read. They may know of a newer revision than this one returns,
+        // which would look like lost history.
         let mut key = None;
         let mut watchers = Vec::new();
         for (id, watcher) in &mut self.watchers {
@@ -667,6 +677,7 @@ impl WatcherGroup {
                 self.created(id, response, now);
             }
         }
+        // See `NO_WATCHER`. The refusal was handled first, so that the next stream doesn't repeat it.
         if response.canceled && response.watch_id != NO_WATCHER && !self.watchers.is_empty() {
             return self.replace_stream(ErrorKind::Unavailable, "the server may have silenced a watcher", now);
         }

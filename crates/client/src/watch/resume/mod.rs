@@ -2,8 +2,20 @@
 //! outputs, and time and randomness are arguments. Events for the program go to each watcher's
 //! [`Buffer`](crate::watch::buffer::Buffer).
 //!
-//! A group outlives its streams. When one breaks, the group requests another after a pause, reads the store once to
-//! verify that its history is still the same, and creates every watcher again at its first undelivered revision. See
+//! # Resuming
+//!
+//! Each watcher has a cursor, with one invariant: the buffer has received every event below the cursor, and none at or
+//! above it. A group outlives its streams. When one breaks:
+//!
+//! 1. Drop partial revisions. The cursor is still at their start, so the server sends them again in full.
+//! 2. Open a new stream, after a pause.
+//! 3. Read the store's revision, linearizably. A server accepts a watcher for a future revision, so after a restore from
+//!    a backup it would silently wait, and then deliver another history. The headers of the stream can't replace the
+//!    read: there, a member that lags looks the same as a store that has lost revisions.
+//! 4. Only then create each watcher at its cursor.
+//!
+//! Only complete revisions and trusted progress notifications move a cursor.
+//! `every_watch_receives_the_stores_history_or_a_justified_error` checks this against a model of faulty servers. See
 //! docs/reference/client.md for the states.
 //!
 //! | module | purpose |

@@ -246,6 +246,8 @@ impl Watcher {
             let text = format!("the store is at revision {current}, but was at {} before", self.seen);
             return Err(Error::history_reset(self.cluster.id(), text));
         }
+        // "Now" becomes a revision before the first create request. If the server chose the start and the stream broke
+        // before its answer, the next request would start later, and miss the events in between.
         if self.next.is_none() {
             self.next = Some(current.next());
             self.buffer.set_start(current);
@@ -311,9 +313,11 @@ impl Watcher {
                 self.partial.events.push(event);
             }
         }
+        // Fragments can end within a revision. It is complete only when a later one begins, or with the last fragment.
         if !more_follows {
             complete.add(std::mem::take(&mut self.partial));
         }
+        // Check for room before `deliver` moves the cursor, so that the dropped events are requested again.
         if !self.spec.backpressure && !self.buffer.has_room(complete.bytes + self.partial.bytes) {
             self.partial = PartialRevision::default();
             return Delivery::Overflow;
@@ -324,6 +328,8 @@ impl Watcher {
 
     fn deliver(&mut self, complete: CompleteRevisions) {
         let Some(last) = complete.last else { return };
+        // The cursor follows the events. The header's revision can be ahead of events that are still to come, and
+        // resuming there would lose the rest of a replay (gazette/core issue 337).
         self.reached(last);
         if complete.events.is_empty() {
             // Only advances the position, since all events were filtered out.
@@ -344,6 +350,7 @@ impl Watcher {
     /// future start. Returns true if it moved.
     pub(crate) fn progress(&mut self, revision: Revision) -> bool {
         let due = self.next.is_some_and(|next| next <= revision);
+        // Moving past a partial revision would make its remaining events look like repetitions.
         let whole = self.partial.revision == Revision::ZERO;
         if !due || !whole || !matches!(self.phase, Phase::Active(_)) {
             return false;
@@ -366,6 +373,7 @@ impl Watcher {
     }
 
     fn reached(&mut self, revision: Revision) {
+        // Resuming at `revision` itself would deliver its events twice (etcd issue 15248).
         self.next = Some(revision.next());
         self.seen = self.seen.max(revision);
     }
@@ -403,6 +411,7 @@ impl Watcher {
         }
         // The token may have expired again before the next stream opens.
         self.refreshed = false;
+        // A paused watcher waits for its program, whatever happens to the stream: it would only overflow again.
         if self.phase != Phase::Paused {
             self.phase = Phase::NeedsRead;
         }
