@@ -1,8 +1,9 @@
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use futures_util::stream::{self, SelectAll};
+use parking_lot::Mutex;
 use stentor_proto::debug_fields;
 use tokio::sync::watch;
 
@@ -151,7 +152,7 @@ impl<'a, T, S> Controller<'a, T, S> {
             channel.changed().await.ok()?;
             Some((Ok(Rerun::All), channel))
         });
-        self.reruns.get_mut().unwrap_or_else(PoisonError::into_inner).push(Box::pin(changes));
+        self.reruns.get_mut().push(Box::pin(changes));
         self
     }
 

@@ -1,4 +1,4 @@
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -200,8 +200,8 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             random: collection.client().core().fork_random(),
             on_start,
             state,
-            reruns: into_inner(reruns),
-            shutdown: into_inner(shutdown),
+            reruns: reruns.into_inner(),
+            shutdown: shutdown.into_inner(),
         };
         let copy = collection.reflect().start();
         tokio::select! {
@@ -237,10 +237,6 @@ async fn start_related<'a, T: Send + Sync + 'static>(
         reruns.push(trigger.await?);
     }
     Ok(())
-}
-
-fn into_inner<V>(mutex: Mutex<V>) -> V {
-    mutex.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<T: Send + Sync + 'static> Term<T> {

@@ -1,8 +1,7 @@
 //! Manages a client's own key in a queue, from its creation until it is certain that the key is deleted.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -76,7 +75,7 @@ impl QueueKey {
         let sent = txn.send_guarded().await;
         if sent.as_ref().map_or_else(Error::may_have_applied, |answer| answer.maybe_applied_before) {
             // The key is missing again after it is deleted, so a delayed request could create it.
-            self.pending_cleanup().delayed_until = Some(Instant::now() + MAX_REQUEST_DELAY);
+            self.cleanup.lock().delayed_until = Some(Instant::now() + MAX_REQUEST_DELAY);
         }
         let TxnAnswer { outcome, endpoint, .. } = sent.map_err(lease_lost_if_not_found)?;
         let created = match outcome.pair(0) {
@@ -124,13 +123,9 @@ impl QueueKey {
 
     /// Records that there is nothing left to delete.
     fn mark_deleted(&self, deleted_at: Revision) {
-        let mut pending = self.pending_cleanup();
+        let mut pending = self.cleanup.lock();
         pending.claim = None;
         pending.deleted_at = deleted_at;
-    }
-
-    fn pending_cleanup(&self) -> MutexGuard<'_, PendingCleanup> {
-        self.cleanup.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn deletion(&self) -> Cleanup {
@@ -139,7 +134,7 @@ impl QueueKey {
 
     /// Deletes the key in the background, or revokes the lease that was created for it. Further calls have no effect.
     pub(super) fn clean_up(&self) {
-        let PendingCleanup { claim, mut deleted_at, delayed_until } = std::mem::take(&mut *self.pending_cleanup());
+        let PendingCleanup { claim, mut deleted_at, delayed_until } = std::mem::take(&mut *self.cleanup.lock());
         if self.owns_lease {
             let lease = self.lease.clone();
             self.client.core().runtime().spawn(async move {

@@ -1,9 +1,10 @@
 //! Mutual exclusion of tasks that share a lease.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Names that are in use within the program, such as keys in the queue of a lock. Tasks that share a lease would use
@@ -23,7 +24,7 @@ pub(crate) struct Claim {
 impl Claims {
     /// Claims a name, or returns `None` if it is taken.
     pub(crate) fn try_claim(self: &Arc<Self>, name: &Bytes) -> Option<Claim> {
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.taken.lock();
         taken.insert(name.clone()).then(|| Claim { claims: self.clone(), name: name.clone() })
     }
 
@@ -42,7 +43,7 @@ impl Claims {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.claims.taken.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.name);
+        self.claims.taken.lock().remove(&self.name);
         self.claims.freed.notify_waiters();
     }
 }

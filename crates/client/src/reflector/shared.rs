@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -44,11 +44,11 @@ impl<V: Pair> SharedCopy<V> {
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Store<V>> {
-        self.store.read().unwrap_or_else(PoisonError::into_inner)
+        self.store.read()
     }
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Store<V>> {
-        self.store.write().unwrap_or_else(PoisonError::into_inner)
+        self.store.write()
     }
 
     pub(super) fn with_state<T>(&self, look: impl FnOnce(&SyncState) -> T) -> T {
@@ -110,25 +110,21 @@ impl<V: Pair> SharedCopy<V> {
 }
 
 impl Waiters {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Revision, usize>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn wait_for(&self, revision: Revision) -> Waiting<'_> {
-        *self.lock().entry(revision).or_default() += 1;
+        *self.waiting.lock().entry(revision).or_default() += 1;
         self.added.notify_one();
         Waiting { waiters: self, revision }
     }
 
     /// Returns whether a caller waits for something beyond `revision`.
     pub(super) fn is_beyond(&self, revision: Revision) -> bool {
-        self.lock().range((Bound::Excluded(revision), Bound::Unbounded)).next().is_some()
+        self.waiting.lock().range((Bound::Excluded(revision), Bound::Unbounded)).next().is_some()
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut waiting = self.waiters.lock();
+        let mut waiting = self.waiters.waiting.lock();
         if let Some(count) = waiting.get_mut(&self.revision) {
             *count -= 1;
             if *count == 0 {

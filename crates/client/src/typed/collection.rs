@@ -1,6 +1,7 @@
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use stentor_proto::debug_fields;
 
 use crate::client::Client;
@@ -230,7 +231,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
             async move {
                 let pair = transaction.stored(&key).await?;
                 let current = || pair.clone().map(|pair| self.decode(pair).map(Entry::into_value)).transpose();
-                let value = change.lock().unwrap_or_else(PoisonError::into_inner)(current()?)?;
+                let value = change.lock()(current()?)?;
                 let old_lease = pair.as_ref().and_then(KeyValue::lease);
                 let lease = self.lease.or(old_lease);
                 // Equal values can have different encodings, as hash maps do, and the reverse, as with skipped fields.

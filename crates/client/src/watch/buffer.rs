@@ -1,10 +1,11 @@
 //! Bounded buffer between a watch stream and the program. It is the only state that both sides share.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use stentor_proto::etcdserverpb::WatchResponse;
 
 use crate::endpoint::Endpoint;
@@ -79,25 +80,21 @@ impl Buffer {
         Buffer(Arc::new(Mutex::new(Inner { limit, optional_items, ..Inner::default() })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     // The group's side.
 
     /// Returns whether `bytes` more bytes fit. An empty buffer accepts any number, since a revision can't be divided.
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
-        let inner = self.lock();
+        let inner = self.0.lock();
         inner.bytes == 0 || inner.bytes + bytes <= inner.limit
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.lock().is_full()
+        self.0.lock().is_full()
     }
 
     /// Ready when the buffer isn't full.
     pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if !inner.is_full() {
             return Poll::Ready(());
         }
@@ -106,7 +103,7 @@ impl Buffer {
     }
 
     pub(crate) fn push(&self, batch: Batch, bytes: usize) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if !inner.abandoned {
             inner.bytes += bytes;
         }
@@ -115,7 +112,7 @@ impl Buffer {
 
     /// Records that the queue has received everything up to `revision`.
     pub(crate) fn progress(&self, revision: Revision) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         // A newer progress notification replaces an older one.
         if let Some(Entry::Progress(last)) = inner.queue.back_mut() {
             *last = revision;
@@ -126,11 +123,11 @@ impl Buffer {
 
     /// Sets the start of the watch, which is its position until an item is taken.
     pub(crate) fn set_start(&self, revision: Revision) {
-        self.lock().position.get_or_insert(revision);
+        self.0.lock().position.get_or_insert(revision);
     }
 
     pub(crate) fn created(&self) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if matches!(inner.stage, Stage::Starting) {
             inner.stage = Stage::Running;
             inner.wake();
@@ -138,17 +135,17 @@ impl Buffer {
     }
 
     pub(crate) fn interrupted(&self, why: Interruption) {
-        self.lock().notice(WatchItem::Interrupted(why));
+        self.0.lock().notice(WatchItem::Interrupted(why));
     }
 
     pub(crate) fn resumed(&self, endpoint: Endpoint, gap: Duration) {
-        self.lock().notice(WatchItem::Resumed { endpoint, gap });
+        self.0.lock().notice(WatchItem::Resumed { endpoint, gap });
     }
 
     /// Adds a message of the server. One with events follows their batch, and is limited by that; others are limited
     /// like notices.
     pub(crate) fn response(&self, response: WatchResponse) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if !response.events.is_empty() || response.canceled || inner.notices < NOTICES {
             inner.notices += usize::from(response.events.is_empty());
             inner.put(Entry::Response(Box::new(response)));
@@ -157,7 +154,7 @@ impl Buffer {
 
     /// Adds the last item: an error, or the end requested by the program.
     pub(crate) fn end(&self, error: Option<Error>) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if !matches!(inner.stage, Stage::Ended) {
             inner.stage = Stage::Ended;
             inner.put(Entry::End(error));
@@ -166,7 +163,7 @@ impl Buffer {
 
     /// Requests a notification when there is room again. Returns false if the buffer is already empty.
     pub(crate) fn pause(&self) -> bool {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let half = inner.limit / 2;
         inner.paused_until = match inner.bytes {
             0 => None,
@@ -179,26 +176,26 @@ impl Buffer {
 
     /// Returns whether the program still holds the watch.
     pub(crate) fn is_wanted(&self) -> bool {
-        let inner = self.lock();
+        let inner = self.0.lock();
         !inner.abandoned && !matches!(inner.stage, Stage::Ended)
     }
 
     // The watch's side.
 
     pub(crate) fn abandon(&self) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.abandoned = true;
         inner.queue.clear();
         inner.bytes = 0;
     }
 
     pub(crate) fn position(&self) -> Option<Revision> {
-        self.lock().position
+        self.0.lock().position
     }
 
     /// Ready when the server has confirmed the watcher, or when the watch has ended before that.
     pub(crate) fn poll_created(&self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         match inner.stage {
             Stage::Running => return Poll::Ready(Ok(())),
             Stage::Ended => {
@@ -215,7 +212,7 @@ impl Buffer {
     }
 
     pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Taken> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let item = loop {
             let Some(entry) = inner.queue.pop_front() else {
                 inner.listen(cx);

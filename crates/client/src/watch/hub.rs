@@ -4,11 +4,12 @@
 //! client and its last watch. If it ends earlier, all watches end with `Closed`.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use stentor_invariants::bug;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{RangeRequest, StatusRequest};
@@ -194,7 +195,7 @@ impl Hub {
 
     fn remove(&mut self, id: WatcherId) {
         let Some(group) = self.group_of.remove(&id) else { return };
-        self.counts().watchers = self.group_of.len();
+        self.counts.lock().watchers = self.group_of.len();
         if let Some(driver) = self.groups.get_mut(&group) {
             driver.group.remove(id);
             self.run_actions(group);
@@ -221,7 +222,7 @@ impl Hub {
         };
         driver.group.add(id, watcher, Instant::now());
         self.group_of.insert(id, group);
-        self.counts().watchers = self.group_of.len();
+        self.counts.lock().watchers = self.group_of.len();
         self.run_actions(group);
     }
 
@@ -297,17 +298,13 @@ impl Hub {
         }
     }
 
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts the open streams by endpoint.
     fn count_streams(&self) {
         let mut streams = BTreeMap::new();
         for index in self.groups.values().filter_map(GroupDriver::endpoint) {
             *streams.entry(index).or_default() += 1;
         }
-        self.counts().streams = streams;
+        self.counts.lock().streams = streams;
     }
 
     /// Handles a report of a group's task.
@@ -482,7 +479,7 @@ impl Hub {
 
 impl Drop for Hub {
     fn drop(&mut self) {
-        *self.counts() = Default::default();
+        *self.counts.lock() = Default::default();
         let closed = Error::new(ErrorKind::Closed);
         for driver in self.groups.values_mut() {
             driver.group.end_all(&closed);

@@ -1,6 +1,8 @@
 //! Starts the hub of a client with its first watch.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::transport::Core;
@@ -26,7 +28,7 @@ impl LazyHub {
 
     /// Returns the running hub. Starts it for the first watch, and again if it has panicked.
     pub(super) fn get(&self) -> Result<HubHandle> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match &*state {
             HubState::Running(hub) if hub.is_running() => Ok(hub.clone()),
             HubState::Closed => Err(Error::new(ErrorKind::Closed)),
@@ -40,17 +42,13 @@ impl LazyHub {
 
     /// Ends all watches, and refuses new ones.
     pub(crate) fn close(&self) {
-        if let HubState::Running(hub) = std::mem::replace(&mut *self.state(), HubState::Closed) {
+        if let HubState::Running(hub) = std::mem::replace(&mut *self.state.lock(), HubState::Closed) {
             hub.send(Command::Close);
         }
     }
 
     /// Returns the current numbers of streams and watches.
     pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn state(&self) -> MutexGuard<'_, HubState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 }

@@ -11,10 +11,10 @@ mod sets;
 mod transaction;
 
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
+use parking_lot::Mutex;
 use stentor_proto::debug_fields;
 
 use crate::client::Client;
@@ -151,7 +151,7 @@ impl<T> Stm<'_, T> {
 
     async fn run(self) -> Result<Committed<T>> {
         let Stm { client, body, isolation, prefetch, attempts } = self;
-        let mut body = body.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut body = body.into_inner();
         let mut pauses = client.core().backoff.start();
         let mut sets = Sets::new(isolation);
         for attempt in 1..=attempts {

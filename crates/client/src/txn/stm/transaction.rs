@@ -1,7 +1,8 @@
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use stentor_invariants::bug;
 
 use crate::client::Client;
@@ -43,7 +44,7 @@ impl Transaction {
     /// Returns the errors of a read. Return them from the function, which then runs again if that can help.
     pub async fn get(&self, key: impl IntoBytes) -> Result<Option<Bytes>> {
         let key = key.into_bytes();
-        let written = self.run().as_ref().and_then(|run| run.sets.writes.get(&key).cloned());
+        let written = self.0.run.lock().as_ref().and_then(|run| run.sets.writes.get(&key).cloned());
         match written {
             Some(Write::Put { value, .. }) => Ok(Some(value)),
             Some(Write::Delete) => Ok(None),
@@ -61,7 +62,7 @@ impl Transaction {
     pub async fn stored(&self, key: impl IntoBytes) -> Result<Option<KeyValue>> {
         let key = key.into_bytes();
         self.fetch(std::slice::from_ref(&key)).await?;
-        let run = self.run();
+        let run = self.0.run.lock();
         let Some(run) = run.as_ref() else { return Err(ended()) };
         let Some(pair) = run.sets.reads.get(&key) else {
             bug!("{key:?} was fetched, but is not part of the read set");
@@ -87,14 +88,14 @@ impl Transaction {
 
     /// Discards all writes so far. Reads remain part of the transaction.
     pub fn rollback(&self) {
-        if let Some(run) = self.run().as_mut() {
+        if let Some(run) = self.0.run.lock().as_mut() {
             run.sets.writes.clear();
         }
     }
 
     /// Writes after the end of the run are ignored.
     fn write(&self, key: Bytes, write: Write) {
-        if let Some(run) = self.run().as_mut() {
+        if let Some(run) = self.0.run.lock().as_mut() {
             run.sets.writes.insert(key, write);
         }
     }
@@ -102,7 +103,7 @@ impl Transaction {
     /// Reads the keys that were not read yet, all at one revision.
     pub(super) async fn fetch(&self, keys: &[Bytes]) -> Result<()> {
         let _one_at_a_time = self.0.fetching.lock().await;
-        let (missing, at) = match self.run().as_mut() {
+        let (missing, at) = match self.0.run.lock().as_mut() {
             Some(run) => (run.sets.missing(keys), run.sets.first.filter(|_| self.0.isolation.is_snapshot())),
             None => return Err(ended()),
         };
@@ -114,7 +115,7 @@ impl Transaction {
             None => get(key),
         };
         let answer = self.0.client.txn().then_all(missing.iter().map(read)).await;
-        let mut run = self.run();
+        let mut run = self.0.run.lock();
         let Some(run) = run.as_mut() else { return Err(ended()) };
         let outcome = answer.inspect_err(|error| {
             run.overtaken |= at.is_some() && error.kind() == ErrorKind::Compacted;
@@ -125,19 +126,15 @@ impl Transaction {
     }
 
     pub(super) fn is_overtaken(&self) -> bool {
-        self.run().as_ref().is_some_and(|run| run.overtaken)
+        self.0.run.lock().as_ref().is_some_and(|run| run.overtaken)
     }
 
     /// Ends the run. Remaining handles have no effect afterwards.
     pub(super) fn end(&self) -> Result<Running> {
-        self.run().take().ok_or_else(|| {
+        self.0.run.lock().take().ok_or_else(|| {
             bug!("the run of a transaction is ended twice");
             Error::internal()
         })
-    }
-
-    fn run(&self) -> MutexGuard<'_, Option<Running>> {
-        self.0.run.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -147,7 +144,7 @@ fn ended() -> Error {
 
 impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let run = self.run();
+        let run = self.0.run.lock();
         let sets = run.as_ref().map(|run| &run.sets);
         f.debug_struct("Transaction")
             .field("isolation", &self.0.isolation)
