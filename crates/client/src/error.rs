@@ -5,7 +5,8 @@ use std::fmt;
 use stentor_proto::kv::InvalidKeys;
 use stentor_proto::{EtcdError, Revision, debug_fields};
 
-use crate::endpoint::{Endpoint, InvalidEndpoint};
+use crate::Endpoint;
+use crate::endpoint::InvalidEndpoint;
 use crate::fault::{Fault, Reaction};
 use crate::reason::Reason;
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 pub use stentor_proto::kv::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
 pub(crate) use stentor_proto::kv::{Namespace, revision};
 
-use crate::error::{Error, Result};
+use crate::{Error, Result};
 
 /// Id of the cluster that has answered so far. Unknown until the first answer, and if its servers don't report it.
 /// Revisions of different clusters can't be compared.

@@ -1,8 +1,8 @@
 use stentor_proto::KeyInterval;
 use stentor_proto::authpb::{self, permission::Type};
 
-use crate::error::{Error, Result};
-use crate::keyspace::{KeyRange, Namespace};
+use crate::keyspace::Namespace;
+use crate::{Error, KeyRange, Result};
 
 /// Operations that a [`Permission`] allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

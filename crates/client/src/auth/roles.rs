@@ -6,10 +6,8 @@ use stentor_proto::etcdserverpb::{
 };
 
 use crate::auth::permission::Permission;
-use crate::client::Client;
-use crate::error::{ErrorKind, Result};
-use crate::keyspace::KeyRange;
 use crate::transport::{Answered, Purpose, Retry};
+use crate::{Client, ErrorKind, KeyRange, Result};
 
 impl Client {
     /// Adds a role without permissions.

@@ -7,8 +7,7 @@ use stentor_proto::etcdserverpb::{
     AuthUserRevokeRoleRequest,
 };
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
+use crate::{Client, Error, ErrorKind, Result};
 
 /// Result of [`Client::auth_status`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,6 @@
 //! Reads and replaces the endpoints of a client.
 
-use crate::client::Client;
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind, Result};
+use crate::{Client, Endpoint, Error, ErrorKind, Result};
 
 impl Client {
     /// Returns the current endpoints, set by the program or reported by the cluster.

@@ -16,11 +16,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_proto::debug_fields;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, Namespace, Revision};
+use crate::keyspace::Namespace;
 use crate::reason::Reason;
 use crate::transport::{Core, Purpose, Retry, Unary, bounded, runtime};
 use crate::watch::{LazyHub, WatchBuilder};
+use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
 
 pub use builder::ClientBuilder;
 pub use status::{ClientStatus, EndpointStatus};

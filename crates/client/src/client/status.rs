@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::endpoint::Endpoint;
+use crate::{Client, Endpoint};
 
 /// State of a client; see [`Client::status`].
 #[derive(Clone, Debug)]

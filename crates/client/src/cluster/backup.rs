@@ -14,10 +14,9 @@ use tonic::{Request, Streaming};
 
 use crate::cluster::checksum::Checksum;
 use crate::cluster::maintenance::Member;
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
 use crate::transport::{Plan, Purpose, Retry, stub};
+use crate::{Endpoint, Error, ErrorKind, Result};
 
 /// Stream of a backup of the store, which etcd calls a snapshot; see [`Member::snapshot`].
 #[must_use = "streams do nothing unless polled"]

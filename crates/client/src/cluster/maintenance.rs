@@ -9,12 +9,10 @@ use stentor_proto::etcdserverpb::{
     StatusResponse,
 };
 
-use crate::client::Client;
 use crate::cluster::members::MemberId;
-use crate::endpoint::Endpoint;
-use crate::error::Result;
-use crate::keyspace::{Revision, revision};
+use crate::keyspace::revision;
 use crate::transport::{Core, Purpose, Retry};
+use crate::{Client, Endpoint, Result, Revision};
 
 /// Single member of a cluster, for calls about it; see [`Client::member`]. Clones share its connections.
 ///

@@ -7,9 +7,8 @@ use stentor_proto::etcdserverpb::{
 };
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, Result};
 use crate::transport::Answered;
+use crate::{Client, Error, Result};
 
 /// Id of a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -8,9 +8,8 @@ use stentor_proto::introspectionpb::{self, TopRequest};
 
 use crate::awaitable::awaitable;
 use crate::cluster::Member;
-use crate::error::Result;
-use crate::keyspace::IntoBytes;
 use crate::transport::{Purpose, Retry};
+use crate::{IntoBytes, Result};
 
 /// Request for the largest or busiest prefixes; see [`Member::top`]. Await it to send it.
 ///

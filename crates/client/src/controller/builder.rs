@@ -9,11 +9,11 @@ use tokio::sync::watch;
 
 use crate::controller::related::{Related, Rerun, Trigger};
 use crate::controller::run::Context;
-use crate::coordination::{Campaign, Election};
+use crate::coordination::Campaign;
 use crate::reason::BoxError;
-use crate::reflector::{Entry, Snapshot};
 use crate::transport::Backoff;
 use crate::typed::Collection;
+use crate::{Election, Entry, Snapshot};
 
 /// Options of a controller; see [`Collection::controller`] and the [module](crate::controller).
 #[must_use = "a controller does nothing until it runs"]

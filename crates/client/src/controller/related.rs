@@ -6,11 +6,10 @@ use futures_core::stream::BoxStream;
 use futures_util::StreamExt as _;
 
 use crate::controller::builder::Controller;
-use crate::error::Result;
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue};
-use crate::reflector::{Change, Entry, Pair, ReflectBuilder, Reflector, SubscriptionItem};
+use crate::reflector::ReflectBuilder;
 use crate::transport::caught_call;
 use crate::typed::Collection;
+use crate::{Change, Entry, IntoBytes, KeyRange, KeyValue, Pair, Reflector, Result, SubscriptionItem};
 
 /// Keys that must be run again.
 pub(super) enum Rerun {

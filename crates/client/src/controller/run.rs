@@ -11,12 +11,13 @@ use crate::controller::RunResult;
 use crate::controller::builder::{Controller, OnStart, Reruns, Shutdown};
 use crate::controller::related::{Related, Rerun};
 use crate::controller::schedule::{Outcome, Run, Schedule};
-use crate::coordination::{self, Campaign, Leadership, is_final};
-use crate::error::{Error, ErrorKind, Result};
+use crate::coordination::{self, Campaign, is_final};
 use crate::reason::{BoxError, describe};
-use crate::reflector::{Change, Changes, Entry, Reflector, Snapshot, Subscription, SubscriptionItem};
 use crate::transport::{Backoff, Random, bounded, caught, runtime, sleep_until};
 use crate::typed::Collection;
+use crate::{
+    Change, Changes, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription, SubscriptionItem,
+};
 
 /// Time in which the copy usually catches up after an election.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);

@@ -5,11 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, LeaseId, Revision};
 use crate::lease::Claims;
 use crate::txn::{TxnAnswer, delete, get, key};
+use crate::{Client, Error, ErrorKind, KeyRange, LeaseId, Result, Revision};
 
 /// Maximum time for which a request without an answer may still take effect. Servers give up after some seconds (etcd
 /// after 7 by default), but operating systems keep sending the data of a closed connection for about 100 s.

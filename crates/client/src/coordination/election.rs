@@ -13,15 +13,13 @@ use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::coordination::ownership::Ownership;
 use crate::coordination::queue::{self, Session};
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
-use crate::lease::Lease;
-use crate::reflector::{Snapshot, Subscription, SubscriptionItem};
 use crate::transport::runtime;
 use crate::txn::{list, put};
+use crate::{
+    Client, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, Lease, Ownership, Result, Revision, Snapshot,
+    Subscription, SubscriptionItem,
+};
 
 /// Leader election; see [`Client::election`]. Cheap to clone.
 #[derive(Clone)]

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::Client;
-use crate::coordination::election::{Campaign, Leadership};
-use crate::error::{Error, ErrorKind, Result};
+use crate::coordination::election::Campaign;
+use crate::{Client, Error, ErrorKind, Leadership, Result};
 
 /// Maximum time to wait for a resignation. It continues in the background, and `Client::close` waits for it, so both
 /// together take hardly longer than the call timeout.

@@ -7,13 +7,9 @@ use bytes::Bytes;
 use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::coordination::ownership::Ownership;
 use crate::coordination::queue::Session;
 use crate::coordination::queue_key::Wait;
-use crate::error::Result;
-use crate::keyspace::IntoBytes;
-use crate::lease::Lease;
+use crate::{Client, IntoBytes, Lease, Ownership, Result};
 
 /// Request for a lock; see [`Client::lock`]. Await it to wait until the lock is held, however long that takes; use
 /// `tokio::time::timeout` to set a limit.

@@ -4,11 +4,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, Revision};
-use crate::lease::LeaseLoss;
 use crate::txn::get;
+use crate::{Client, Error, ErrorKind, KeyRange, LeaseLoss, Result, Revision};
 
 /// Reason why a lock or leadership is no longer known to be held.
 #[derive(Clone, Debug)]

@@ -4,12 +4,11 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::coordination::loss::{OwnershipLoss, key_lost};
+use crate::coordination::loss::key_lost;
 use crate::coordination::queue_key::QueueKey;
-use crate::keyspace::{KeyRange, Revision};
-use crate::lease::{Lease, LeaseState};
 use crate::txn::{Txn, key};
 use crate::typed::Collection;
+use crate::{KeyRange, Lease, LeaseState, OwnershipLoss, Revision};
 
 /// Exclusive ownership of a name: what [`LockGuard`](crate::LockGuard) and [`Leadership`](crate::Leadership) have in
 /// common. Both dereference to it.

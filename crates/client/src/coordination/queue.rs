@@ -6,15 +6,11 @@ use stentor_invariants::bug;
 use tokio::sync::oneshot;
 use tokio::time::Duration;
 
-use crate::client::Client;
 use crate::coordination::loss::{can_retry, key_deleted};
-use crate::coordination::ownership::Ownership;
 use crate::coordination::queue_key::{QueueKey, Wait};
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, Revision};
-use crate::lease::{Lease, LeaseLoss, LeaseState};
 use crate::transport::runtime;
 use crate::txn::{get, list};
+use crate::{Client, Error, ErrorKind, KeyRange, Lease, LeaseLoss, LeaseState, Ownership, Result, Revision};
 
 /// Default TTL of leases created for a lock or an election.
 const TTL: Duration = Duration::from_secs(10);

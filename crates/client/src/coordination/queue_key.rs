@@ -4,13 +4,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::client::Client;
-use crate::coordination::Ownership;
 use crate::coordination::cleanup::{Cleanup, MAX_REQUEST_DELAY};
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, KeyValue, Revision};
-use crate::lease::{Claim, Lease};
+use crate::lease::Claim;
 use crate::txn::{TxnAnswer, each, get, key, list, put};
+use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Lease, Ownership, Result, Revision};
 
 /// Behaviour if the queue is not empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,13 +8,10 @@ use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
 use crate::coordination::loss::key_deleted;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, Revision};
-use crate::lease::{Lease, LeaseLoss, LeaseState};
 use crate::transport::Backoff;
 use crate::txn::{get, key, put};
+use crate::{Client, Error, ErrorKind, IntoBytes, Lease, LeaseLoss, LeaseState, Result, Revision};
 
 /// Default TTL of the lease.
 const TTL: Duration = Duration::from_secs(10);

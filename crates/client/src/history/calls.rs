@@ -1,10 +1,9 @@
 use stentor_proto::historypb::{ResolveRequest, ResolveResponse};
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
 use crate::history::Moment;
 use crate::keyspace::{KnownCluster, revision};
 use crate::transport::{Answered, Purpose, Retry, Unary};
+use crate::{Client, Error, ErrorKind, Result};
 
 /// Calls of the history service that belong to one read, so that the same cluster must answer all of them.
 pub(super) struct Calls {

@@ -5,8 +5,8 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use crate::error::{Error, ErrorKind, Result};
 use crate::transport::runtime;
+use crate::{Error, ErrorKind, Result};
 
 /// Items that a task produces, followed by its error if it fails. Dropping the feed ends the task.
 ///

@@ -60,7 +60,7 @@ pub use restore::RestorePlan;
 pub use scan::Scan;
 pub use version::{Change, Difference, Version};
 
-use crate::client::Client;
+use crate::Client;
 
 /// The history of a store; see [`Client::history`]. Cheap to clone.
 ///

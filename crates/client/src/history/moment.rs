@@ -2,8 +2,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use stentor_proto::historypb::{self, moment::At};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{Revision, revision};
+use crate::keyspace::revision;
+use crate::{Error, ErrorKind, Result, Revision};
 
 /// Point in history. A [`Revision`], a [`SystemTime`] and a [`Stamp`] convert to it.
 ///

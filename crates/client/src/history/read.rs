@@ -1,10 +1,9 @@
 use stentor_proto::historypb::{self, ChangesRequest, DiffRequest, RangeAtRequest, VersionsRequest};
 
-use crate::error::{Error, ErrorKind, Result};
 use crate::history::calls::Calls;
 use crate::history::version::without_key;
 use crate::history::{Change, Difference, History, Moment, Scan, Stamp, Version};
-use crate::keyspace::{IntoBytes, KeyRange, Revision};
+use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
 
 impl History {
     /// Returns the revision of a moment, and the time at which that revision was made. Pass the result to several

@@ -8,15 +8,13 @@ use stentor_proto::historypb::{ChangesRequest, ChangesResponse, Position};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
 use crate::history::calls::Calls;
 use crate::history::feed::{Feed, Output};
 use crate::history::version::without_key;
 use crate::history::{History, Moment, Stamp};
-use crate::keyspace::{KeyRange, Revision, revision};
+use crate::keyspace::revision;
 use crate::kv::ReadPoint;
-use crate::watch::{Batch, WatchEvent, WatchItem};
+use crate::{Batch, Client, Error, ErrorKind, KeyRange, Result, Revision, WatchEvent, WatchItem};
 
 /// Request for a [`Replay`]; see [`History::watch`]. Await it to start.
 ///

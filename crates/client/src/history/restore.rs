@@ -1,11 +1,9 @@
 use std::fmt;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
 use crate::history::{Difference, History, Moment, Stamp};
-use crate::keyspace::{KeyRange, KeyValue, Revision};
 use crate::kv::{BATCH, BATCH_BYTES, is_too_much};
 use crate::txn::{self, Op, TxnOutcome};
+use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Result, Revision};
 
 /// The writes that put a range back as it was; see [`History::plan_restore`]. Nothing is written until it is
 /// [applied](Self::apply).

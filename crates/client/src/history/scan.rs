@@ -5,7 +5,7 @@ use futures_core::{FusedStream, Stream};
 use futures_util::{StreamExt, TryStreamExt as _};
 use stentor_proto::debug_fields;
 
-use crate::error::Result;
+use crate::Result;
 use crate::history::feed::{Feed, Output};
 
 /// Stream of the results of a read of [`History`](super::History). Use it as a [`Stream`], or call

@@ -3,9 +3,9 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use stentor_proto::historypb;
 
-use crate::error::{Error, ErrorKind, Result};
 use crate::history::moment::time;
-use crate::keyspace::{KeyValue, Namespace};
+use crate::keyspace::Namespace;
+use crate::{Error, ErrorKind, KeyValue, Result};
 
 /// A put or the deletion of a key, with its time and its user.
 #[derive(Clone, Debug, PartialEq, Eq)]

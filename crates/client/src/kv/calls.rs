@@ -2,12 +2,10 @@ use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest};
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision, revision};
-use crate::kv::Deleted;
+use crate::keyspace::revision;
 use crate::transport::{Answered, Purpose, Retry};
 use crate::txn::{PutOp, delete_range, put};
+use crate::{Client, Deleted, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision};
 
 /// Request for one key; see [`Client::get`]. Await it to send it.
 ///

@@ -7,10 +7,8 @@ use stentor_proto::debug_fields;
 use tokio::time::Instant;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyValue, LeaseId, Revision};
 use crate::txn::{PutOp, Txn, TxnAnswer, delete, get, key, put};
+use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
 
 /// Result of a conditional write.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,10 +2,8 @@ use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::Result;
-use crate::keyspace::{KeyRange, Revision};
 use crate::kv::read_point::ReadPoint;
+use crate::{Client, KeyRange, Result, Revision};
 
 /// Request for the number of keys in a range; see [`Client::count`]. Await it to send it.
 ///

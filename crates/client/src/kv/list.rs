@@ -5,12 +5,9 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::Result;
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
-use crate::kv::Listing;
-use crate::kv::pages::{ListOptions, Pages};
+use crate::kv::pages::ListOptions;
 use crate::kv::read_point::ReadPoint;
+use crate::{Client, IntoBytes, KeyRange, KeyValue, Listing, Pages, Result, Revision};
 
 /// List request; see [`Client::list`]. Await it to read the complete list, or use [`pages`](Self::pages) to process it
 /// in pages. All pairs are of the same revision.

@@ -1,9 +1,7 @@
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{ErrorKind, Result};
-use crate::keyspace::KeyRange;
-use crate::kv::{ListBuilder, Listing};
-use crate::watch::{Watch, WatchBuilder};
+use crate::kv::ListBuilder;
+use crate::watch::WatchBuilder;
+use crate::{Client, ErrorKind, KeyRange, Listing, Result, Watch};
 
 /// A list followed by a watch; see [`Client::list_then_watch`]. Await it to read the list and start the watch.
 ///

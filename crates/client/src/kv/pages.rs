@@ -14,12 +14,9 @@ use stentor_proto::{KeyInterval, debug_fields};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, KeyValue, Revision};
-use crate::kv::Listing;
 use crate::kv::read_point::ReadPoint;
 use crate::transport::{Answered, Limit, Plan, Purpose, Retry, grpc, runtime};
+use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Listing, Result, Revision};
 
 /// Stream of the pages of a list; see [`ListBuilder::pages`](crate::request::ListBuilder::pages). Use it as a
 /// [`Stream`] or call [`next`](Self::next).

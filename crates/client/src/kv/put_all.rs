@@ -3,10 +3,8 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{ErrorKind, Result};
-use crate::keyspace::{IntoBytes, LeaseId, Revision};
 use crate::txn::put;
+use crate::{Client, ErrorKind, IntoBytes, LeaseId, Result, Revision};
 
 /// Bulk put; see [`Client::put_all`]. Await it to send the pairs. It returns the revision of the last transaction, or
 /// [`Revision::ZERO`] if there were no pairs.

@@ -3,11 +3,9 @@
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KnownCluster, Revision, revision};
-use crate::kv::{Listing, Pages};
+use crate::keyspace::{KnownCluster, revision};
 use crate::transport::{Answered, Purpose, Retry};
+use crate::{Client, Error, ErrorKind, Listing, Pages, Result, Revision};
 
 /// Point in the history of a store: a revision, and the cluster to which it belongs. A [`Revision`] alone converts to a
 /// point of an unknown cluster. See [`WatchBuilder::after`](crate::request::WatchBuilder::after).

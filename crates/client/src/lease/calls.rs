@@ -12,10 +12,8 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, Result};
-use crate::keyspace::LeaseId;
 use crate::transport::{Answered, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub};
+use crate::{Client, Error, LeaseId, Result};
 
 /// Request for a new lease; see [`Client::lease_grant`]. Await it to send it.
 ///

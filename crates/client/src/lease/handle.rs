@@ -12,14 +12,12 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::LeaseId;
-use crate::lease::calls::{Granted, LeaseGrant};
+use crate::lease::calls::LeaseGrant;
 use crate::lease::claims::Claims;
 use crate::lease::keeper::{Keeper, KeeperHandle};
-use crate::lease::renewal::{LeaseLoss, LeaseState, Validity};
+use crate::lease::renewal::Validity;
 use crate::transport::runtime;
+use crate::{Client, Error, ErrorKind, Granted, LeaseId, LeaseLoss, LeaseState, Result};
 
 /// Lease that renews itself; see [`Client::lease`]. Clones refer to the same lease.
 ///

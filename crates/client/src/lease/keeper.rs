@@ -7,11 +7,10 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::error::{ErrorKind, Result};
-use crate::keyspace::LeaseId;
-use crate::lease::calls::{Granted, Renewed};
-use crate::lease::renewal::{LeaseLoss, Renewal, Validity};
+use crate::lease::calls::Renewed;
+use crate::lease::renewal::{Renewal, Validity};
 use crate::transport::{Core, LeaseGuard, Limit, Pauses, Timeouts, sleep_until};
+use crate::{ErrorKind, Granted, LeaseId, LeaseLoss, Result};
 
 /// Renews a lease until it is lost or no longer needed.
 pub(super) struct Keeper {

@@ -33,12 +33,11 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status};
 use tracing::Instrument as _;
 
-use crate::client::ClientBuilder;
-use crate::endpoint::Endpoint;
 use crate::transport::grpc::{self, AnyRequest};
 use crate::transport::{
     DialHistory, Dialed, HEAD_START, NO_LIMIT, Secret, SecretKind, Source, first_of, header, spans, until, unusable,
 };
+use crate::{ClientBuilder, Endpoint};
 
 pub use crate::endpoint::InvalidEndpoint;
 pub use crate::fault::Fault as Error;

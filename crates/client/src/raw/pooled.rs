@@ -1,7 +1,7 @@
 use futures_core::future::BoxFuture;
 use tonic::transport::Channel;
 
-use crate::endpoint::Endpoint;
+use crate::Endpoint;
 use crate::fault::Fault;
 use crate::transport::{Connection, Pool, Purpose, Unary};
 

@@ -2,13 +2,11 @@ use std::sync::Arc;
 
 use stentor_proto::debug_fields;
 
-use crate::client::Client;
-use crate::keyspace::{KeyRange, KeyValue};
 use crate::kv::PAGE_ENTRIES;
 use crate::reason::BoxError;
-use crate::reflector::entry::{Decode, DecodeError, Entry, Pair};
-use crate::reflector::handle::Reflector;
+use crate::reflector::entry::Decode;
 use crate::transport::caught_call;
+use crate::{Client, DecodeError, Entry, KeyRange, KeyValue, Pair, Reflector};
 
 /// Options of a [`Reflector`]; see [`Client::reflect`].
 #[must_use = "nothing is copied until it is started"]

@@ -2,8 +2,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::keyspace::{KeyValue, Revision};
-use crate::reflector::entry::{DecodeError, Pair, Slot};
+use crate::reflector::entry::Slot;
+use crate::{DecodeError, KeyValue, Pair, Revision};
 
 /// Change of one key in the copy of a [`Reflector`](crate::Reflector).
 #[derive(Debug)]

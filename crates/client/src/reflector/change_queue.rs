@@ -6,9 +6,8 @@ use std::task::Waker;
 
 use bytes::Bytes;
 
-use crate::keyspace::Revision;
-use crate::reflector::change::{Change, Changes, SubscriptionItem};
-use crate::reflector::entry::{Pair, Slot};
+use crate::reflector::entry::Slot;
+use crate::{Change, Changes, Pair, Revision, SubscriptionItem};
 
 /// Bounded queue. After an overflow, the subscriber receives the difference between its last state and the copy,
 /// instead of individual changes.

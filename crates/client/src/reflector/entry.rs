@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use stentor_proto::debug_fields;
 
-use crate::keyspace::KeyValue;
+use crate::KeyValue;
 use crate::reason::{BoxError, Reason, describe};
 
 /// Element type of a [`Reflector`](crate::Reflector): the pair itself, or an [`Entry`]. This trait is sealed.

@@ -9,16 +9,15 @@ use stentor_proto::debug_fields;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
 use crate::reason::Reason;
 use crate::reflector::ReflectBuilder;
-use crate::reflector::entry::{DecodeError, Pair, Slot};
+use crate::reflector::entry::Slot;
 use crate::reflector::shared::SharedCopy;
-use crate::reflector::snapshot::Snapshot;
-use crate::reflector::status::ReflectorStatus;
 use crate::reflector::store::Store;
 use crate::reflector::task::Task;
+use crate::{
+    DecodeError, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, Pair, ReflectorStatus, Result, Revision, Snapshot,
+};
 
 /// In-memory copy of a range of keys, in key order; see [`Client::reflect`](crate::Client::reflect).
 ///

@@ -6,14 +6,10 @@ use std::sync::Arc;
 use stentor_proto::debug_fields;
 use tokio::sync::watch;
 
-use crate::client::Client;
-use crate::error::Result;
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue};
 use crate::reason::BoxError;
 use crate::reflector::builder::ReflectBuilder;
-use crate::reflector::entry::{Entry, Pair};
-use crate::reflector::handle::Reflector;
 use crate::transport::runtime;
+use crate::{Client, Entry, IntoBytes, KeyRange, KeyValue, Pair, Reflector, Result};
 
 /// Request for the latest value of a key; see [`Client::latest`]. Await it to read the current value. Without a server, this
 /// waits indefinitely; use `tokio::time::timeout` to set a limit.

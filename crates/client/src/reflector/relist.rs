@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::keyspace::{KeyValue, Revision};
-use crate::reflector::entry::{Decoded, Pair};
+use crate::reflector::entry::Decoded;
 use crate::reflector::store::Store;
+use crate::{KeyValue, Pair, Revision};
 
 /// Difference between the copy and the list being read. Unchanged pairs are dropped immediately to save memory.
 pub(super) struct Relist<V> {

@@ -7,11 +7,9 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::error::{Error, Result};
-use crate::keyspace::Revision;
-use crate::reflector::entry::Pair;
 use crate::reflector::status::SyncState;
 use crate::reflector::store::Store;
+use crate::{Error, Pair, Result, Revision};
 
 pub(super) struct SharedCopy<V> {
     store: RwLock<Store<V>>,

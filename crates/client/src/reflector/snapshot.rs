@@ -1,8 +1,7 @@
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use crate::keyspace::{KeyValue, Revision};
-use crate::reflector::entry::{DecodeError, Pair};
+use crate::{DecodeError, KeyValue, Pair, Revision};
 
 /// The content of a [`Reflector`](crate::Reflector) or a [`Collection`](crate::typed::Collection) at one revision, in key
 /// order.

@@ -2,8 +2,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::error::{Error, ErrorKind};
-use crate::keyspace::Revision;
+use crate::{Error, ErrorKind, Revision};
 
 /// Status of a [`Reflector`](crate::Reflector).
 #[derive(Clone, Debug)]

@@ -8,12 +8,9 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use stentor_invariants::bug;
 
-use crate::error::Error;
-use crate::keyspace::{KeyValue, Revision};
-use crate::reflector::change::{Change, Changes, SubscriptionItem};
 use crate::reflector::change_queue::ChangeQueue;
-use crate::reflector::entry::{DecodeError, Decoded, Pair, Slot};
-use crate::reflector::snapshot::Snapshot;
+use crate::reflector::entry::{Decoded, Slot};
+use crate::{Change, Changes, DecodeError, Error, KeyValue, Pair, Revision, Snapshot, SubscriptionItem};
 
 /// Content of a range at one revision. All updates are atomic, including updates by a list.
 pub(super) struct Store<V> {

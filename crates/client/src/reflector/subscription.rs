@@ -5,13 +5,8 @@ use futures_core::{FusedStream, Stream};
 use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
-use crate::error::Result;
-use crate::keyspace::KeyValue;
-use crate::reflector::change::SubscriptionItem;
-use crate::reflector::entry::Pair;
-use crate::reflector::handle::Reflector;
-use crate::reflector::snapshot::Snapshot;
 use crate::reflector::store::SubscriberId;
+use crate::{KeyValue, Pair, Reflector, Result, Snapshot, SubscriptionItem};
 
 /// Stream of changes to a [`Reflector`]'s copy, with the changes of each revision in one item; see
 /// [`Reflector::subscribe`].

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyValue, Revision};
 use crate::kv::ReadPoint;
 use crate::reason::describe;
-use crate::reflector::entry::{Decoded, Pair};
+use crate::reflector::entry::Decoded;
 use crate::reflector::relist::Relist;
 use crate::reflector::shared::SharedCopy;
 use crate::reflector::store::Op;
 use crate::reflector::{ReflectBuilder, status};
 use crate::transport::{Backoff, Pauses, Random, sleep_until};
-use crate::watch::{Batch, EventKind, Interruption, Watch, WatchEvent, WatchItem};
+use crate::{
+    Batch, Error, ErrorKind, EventKind, Interruption, KeyValue, Pair, Result, Revision, Watch, WatchEvent, WatchItem,
+};
 
 /// Maximum delay after a failure.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);

@@ -1,9 +1,6 @@
 //! Waits until the content of a copy meets a condition.
 
-use crate::error::Result;
-use crate::reflector::entry::Pair;
-use crate::reflector::handle::Reflector;
-use crate::reflector::snapshot::Snapshot;
+use crate::{Pair, Reflector, Result, Snapshot};
 
 impl<V: Pair> Reflector<V> {
     /// Waits until a condition holds for the content of the copy, and returns that content. The condition is checked when

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse, request_op, response_op};
 
-use crate::error::Result;
-use crate::keyspace::{Namespace, Revision};
+use crate::keyspace::Namespace;
 use crate::txn::{key, nested};
+use crate::{Result, Revision};
 
 pub(super) fn wrap(request: TxnRequest, fences: &[(Bytes, Revision)]) -> Result<TxnRequest> {
     let held = fences.iter().map(|(name, created)| key(name).create_revision().eq(*created));

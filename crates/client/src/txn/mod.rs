@@ -48,10 +48,8 @@ pub use stentor_proto::kv::{
 };
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind, Result};
 use crate::transport::{Answered, Connection, Purpose, Retry};
+use crate::{Client, Endpoint, Error, ErrorKind, Result};
 
 /// Transaction; see [`Client::txn`]. Await it to send it.
 ///

@@ -4,15 +4,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_proto::debug_fields;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
-use crate::kv::Swap;
 use crate::reason::{BoxError, Reason};
-use crate::reflector::{DecodeError, Entry, Latest, ReflectBuilder, Snapshot};
+use crate::reflector::{Latest, ReflectBuilder};
 use crate::txn::stm::Transaction;
 use crate::txn::{delete, key, put};
 use crate::typed::codec::Codec;
+use crate::{
+    Client, DecodeError, Entry, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision, Snapshot,
+    Swap,
+};
 
 /// Keys with a common prefix, and values of one type; see `Client::json` and [`Client::collection`]. Cheap to clone.
 ///

@@ -2,12 +2,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::Client;
-use crate::keyspace::IntoBytes;
 use crate::reason::BoxError;
 use crate::typed::codec::Codec;
 use crate::typed::collection::Collection;
 use crate::typed::unknown;
+use crate::{Client, IntoBytes};
 
 /// JSON encoding of any type that implements the traits of serde; see [`Client::json`].
 ///

@@ -8,10 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stentor_proto::etcdserverpb::WatchResponse;
 
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind};
-use crate::keyspace::Revision;
-use crate::watch::item::{Batch, Interruption, WatchItem};
+use crate::{Batch, Endpoint, Error, ErrorKind, Interruption, Revision, WatchItem};
 
 /// Handle to the buffer, shared by the watch, which takes items, and its group, which adds them.
 #[derive(Clone, Debug)]

@@ -4,14 +4,13 @@ use std::time::Duration;
 use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, Namespace, Revision};
+use crate::keyspace::Namespace;
 use crate::kv::ReadPoint;
 use crate::transport::{Core, Purpose, runtime};
 use crate::watch::buffer::{Buffer, OptionalItems};
-use crate::watch::handle::Watch;
 use crate::watch::lazy_hub::LazyHub;
 use crate::watch::resume::{Spec, Start, Watcher};
+use crate::{Error, ErrorKind, KeyRange, Result, Revision, Watch};
 
 /// Watch request; see [`Client::watch`](crate::Client::watch). Await it to start the watch.
 ///

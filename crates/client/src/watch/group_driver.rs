@@ -6,12 +6,12 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::error::{Error, ErrorKind};
 use crate::fault::{Fault, Reaction};
 use crate::keyspace::revision;
 use crate::transport::{Activity, ClientEvent, Connection, Core, Counter};
 use crate::watch::resume::{Counters, Distance, WatcherGroup};
 use crate::watch::stream::Opened;
+use crate::{Error, ErrorKind};
 
 /// A watcher group with its stream.
 pub(super) struct GroupDriver {

@@ -7,12 +7,10 @@ use futures_core::{FusedStream, Stream};
 use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
-use crate::error::Result;
-use crate::keyspace::{KeyRange, Revision};
 use crate::watch::buffer::Buffer;
 use crate::watch::hub::{Command, HubHandle, WeakHubHandle};
 use crate::watch::resume::{Watcher, WatcherId};
-use crate::watch::{WatchEvent, WatchItem};
+use crate::{KeyRange, Result, Revision, WatchEvent, WatchItem};
 
 /// Stream of the changes to a range of keys from a given revision on, without gaps or repetitions, across reconnects
 /// and failovers.

@@ -17,13 +17,13 @@ use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::Instant;
 
-use crate::error::{Error, ErrorKind, Result};
 use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
-use crate::keyspace::{Revision, revision};
+use crate::keyspace::revision;
 use crate::transport::{Activity, Connection, Core, Purpose, Random, Retry, sleep_until};
 use crate::watch::group_driver::{GroupDriver, StreamTask};
 use crate::watch::resume::{Action, Distance, GroupOptions, ServerVersion, Watcher, WatcherGroup, WatcherId};
 use crate::watch::stream::{self, Report};
+use crate::{Error, ErrorKind, Result, Revision};
 
 /// Maximum number of watchers per stream. They share its throughput, and its failures.
 const WATCHERS_PER_GROUP: usize = 256;

@@ -2,9 +2,7 @@ use std::time::{Duration, Instant};
 
 use stentor_proto::kv::WatchEvent;
 
-use crate::endpoint::Endpoint;
-use crate::error::Error;
-use crate::keyspace::Revision;
+use crate::{Endpoint, Error, Revision};
 
 /// Item of a [`Watch`](crate::Watch).
 #[derive(Clone, Debug)]

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::error::{Error, ErrorKind, Result};
 use crate::transport::Core;
 use crate::watch::hub::{Command, Counts, HubHandle};
+use crate::{Error, ErrorKind, Result};
 
 /// The hub of a client and its clones, started on demand.
 pub(crate) struct LazyHub {

@@ -8,8 +8,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Request;
 
+use crate::Revision;
 use crate::fault::Fault;
-use crate::keyspace::Revision;
 use crate::transport::{Activity, Connection, Core, Purpose, require_leader, stub};
 use crate::watch::buffer::Buffer;
 use crate::watch::resume::ServerVersion;

@@ -1,8 +1,6 @@
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::Revision;
 use crate::txn::stm::sets::{Sets, pairs_by_key};
 use crate::txn::{TxnAnswer, get};
+use crate::{Client, Error, ErrorKind, Result, Revision};
 
 /// Outcome of a run.
 pub(super) enum CommitResult {

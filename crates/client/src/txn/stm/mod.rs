@@ -17,11 +17,9 @@ use futures_core::future::BoxFuture;
 use parking_lot::Mutex;
 use stentor_proto::debug_fields;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, Revision};
 use crate::txn::stm::commit::{CommitResult, commit};
 use crate::txn::stm::sets::Sets;
+use crate::{Client, Error, ErrorKind, IntoBytes, Result, Revision};
 
 pub use sets::Isolation;
 pub use transaction::Transaction;

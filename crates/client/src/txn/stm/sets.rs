@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use stentor_invariants::bug;
 
-use crate::error::{Error, Result};
-use crate::keyspace::{KeyValue, LeaseId, Revision};
 use crate::txn::{Compare, Op, OpResult, delete, key, put};
+use crate::{Error, KeyValue, LeaseId, Result, Revision};
 
 /// Isolation level of a transaction of [`Client::stm`](crate::Client::stm).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -5,11 +5,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_invariants::bug;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyValue, LeaseId, Revision};
 use crate::txn::get;
 use crate::txn::stm::sets::{Isolation, Sets, Write, pairs_by_key};
+use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
 
 /// Handle through which the function of [`Client::stm`](crate::Client::stm) reads and writes in one run of the
 /// transaction. Clones refer to the same run.

@@ -9,9 +9,9 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::time::Instant;
 
-use crate::error::{Error, ErrorKind};
 use crate::keyspace::revision;
 use crate::watch::resume::watcher::WatcherId;
+use crate::{Error, ErrorKind};
 
 /// Create requests that wait for their responses, oldest first.
 #[derive(Debug)]

@@ -7,16 +7,14 @@ use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use tokio::time::Instant;
 
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind};
-use crate::keyspace::{Revision, revision};
+use crate::keyspace::revision;
 use crate::transport::{Backoff, Pauses, Random, spans};
 use crate::watch::buffer::Buffer;
-use crate::watch::item::Interruption;
 use crate::watch::resume::create::{Creates, Refusal, ping, refusal};
 use crate::watch::resume::progress::{Progress, ProgressOptions};
 use crate::watch::resume::version::ServerVersion;
 use crate::watch::resume::watcher::{Creation, Delivery, Phase, Watcher, WatcherId};
+use crate::{Endpoint, Error, ErrorKind, Interruption, Revision};
 
 /// Action requested by the group.
 #[derive(Debug)]

@@ -8,14 +8,12 @@ use stentor_proto::mvccpb;
 use tokio::time::Instant;
 use tracing::Span;
 
-use crate::endpoint::Endpoint;
-use crate::error::Error;
 use crate::fault::OUTDATED_PAUSE;
-use crate::keyspace::{KeyRange, KnownCluster, Namespace, Revision, revision};
+use crate::keyspace::{KnownCluster, Namespace, revision};
 use crate::transport::spans;
 use crate::watch::buffer::Buffer;
 use crate::watch::resume::progress::Progress;
-use crate::watch::{Batch, Interruption, WatchEvent};
+use crate::{Batch, Endpoint, Error, Interruption, KeyRange, Revision, WatchEvent};
 
 /// Id of a watcher within the client. It stays the same on every stream.
 pub(crate) type WatcherId = u64;
