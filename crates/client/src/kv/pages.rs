@@ -114,7 +114,7 @@ impl Pages {
         let mut pairs = Vec::new();
         while let Some(request) = self.next_request() {
             let answered = request.send().await;
-            if let Some(page) = self.take(answered) {
+            if let Some(page) = self.accept(answered) {
                 pairs.extend(page?);
             }
         }
@@ -135,7 +135,7 @@ impl Pages {
     }
 
     /// Processes an answer and returns its page, or `None` if the request must be repeated.
-    fn take(&mut self, answered: PageAnswer) -> Option<Result<Vec<KeyValue>>> {
+    fn accept(&mut self, answered: PageAnswer) -> Option<Result<Vec<KeyValue>>> {
         let (client, entries) = (&self.options.client, self.next_entries());
         let answer = match self.point.check(client, answered) {
             // Some servers and proxies have a limit for the size of responses.
@@ -216,7 +216,7 @@ impl Stream for Pages {
                     (Some(request), Ok(runtime)) => {
                         AbortOnDropHandle::new(runtime.spawn(request.send().in_current_span()))
                     }
-                    (Some(_), Err(error)) => return Poll::Ready(self.take(Err(error))),
+                    (Some(_), Err(error)) => return Poll::Ready(self.accept(Err(error))),
                 },
             };
             let Poll::Ready(answered) = Pin::new(&mut task).poll(cx) else {
@@ -225,7 +225,7 @@ impl Stream for Pages {
             };
             // The runtime of the task has shut down.
             let answered = answered.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed)));
-            if let Some(page) = self.take(answered) {
+            if let Some(page) = self.accept(answered) {
                 return Poll::Ready(Some(page));
             }
         }
