@@ -13,7 +13,7 @@ use crate::keyspace::{KeyValue, Revision};
 use crate::reflector::change::{Change, Changes, SubscriptionItem};
 use crate::reflector::entry::{Decoded, Entry};
 use crate::reflector::relist::{OutOfOrder, Relist};
-use crate::reflector::status::State;
+use crate::reflector::status::SyncState;
 use crate::reflector::store::{Op, Store, SubscriberId};
 use crate::transport::Random;
 
@@ -449,7 +449,7 @@ fn reflector_handles_are_send_and_sync() {
 #[test]
 fn permission_errors_are_reported_until_they_are_resolved() {
     let now = tokio::time::Instant::now();
-    let mut state = State::new(now);
+    let mut state = SyncState::new(now);
     assert!(state.refusal().is_none(), "the reflector has only just started");
     for passes in [ErrorKind::Unavailable, ErrorKind::Busy, ErrorKind::Compacted] {
         state.out_of_sync(Some(Error::new(passes)), now);
