@@ -10,8 +10,10 @@
 // Show required features on docs.rs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod debug;
 mod duration;
 mod error;
+pub mod kv;
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod log_entry;
@@ -30,7 +32,7 @@ pub mod tls;
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{Code, EtcdError};
 pub use position::LogPosition;
-pub use range::{KeyRange, RangeEnd};
+pub use range::{KeyInterval, KeyInterval as KeyRange, RangeEnd};
 pub use revision::Revision;
 pub use size::{ParseSizeError, parse_size};
 

@@ -10,17 +10,17 @@ mod builder;
 mod endpoints;
 mod status;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, Namespace, Revision};
+use crate::keyspace::Namespace;
 use crate::reason::Reason;
-use crate::transport::{Core, bounded, runtime};
+use crate::transport::{Core, Purpose, Retry, Unary, bounded, runtime};
 use crate::watch::{LazyHub, WatchBuilder};
+use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
 
 pub use builder::ClientBuilder;
 pub use status::{ClientStatus, EndpointStatus};
@@ -189,6 +189,16 @@ impl Client {
         &self.core
     }
 
+    /// Runs a small call that may be repeated.
+    pub(crate) async fn read<Q: Unary>(&self, request: Q) -> Result<Q::Answer> {
+        Ok(self.core.call(Purpose::Call, Retry::Always, request).await?.answer)
+    }
+
+    /// Runs a call that must not be applied twice, and whose answer only confirms it.
+    pub(crate) async fn change(&self, request: impl Unary) -> Result<()> {
+        self.core.write(request).await.map(drop)
+    }
+
     /// Returns a client whose transactions write only while a key of the store has this creation revision.
     pub(crate) fn fenced(&self, key: Bytes, created: Revision) -> Client {
         let mut client = self.clone();
@@ -201,8 +211,4 @@ impl Client {
     }
 }
 
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("core", &self.core).field("namespace", &self.namespace).finish()
-    }
-}
+debug_fields!(Client { core, namespace });

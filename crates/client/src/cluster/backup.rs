@@ -1,22 +1,22 @@
 //! Backups.
 
-use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use async_stream::try_stream;
 use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use tonic::{Request, Streaming};
 
 use crate::cluster::checksum::Checksum;
 use crate::cluster::maintenance::Member;
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
 use crate::transport::{Plan, Purpose, Retry, stub};
+use crate::{Endpoint, Error, ErrorKind, Result};
 
 /// Stream of a backup of the store, which etcd calls a snapshot; see [`Member::snapshot`].
 #[must_use = "streams do nothing unless polled"]
@@ -71,7 +71,7 @@ fn verified(
     endpoint: Endpoint,
 ) -> impl Stream<Item = Result<SnapshotResponse>> {
     try_stream! {
-        let failed = |fault| Error::from_fault(&fault, false).at(&endpoint);
+        let failed = |fault| Error::from_fault(&fault).at(&endpoint);
         let broken = |status| failed(Fault::from_status(&status, endpoint.as_str()));
         let (mut sum, mut is_whole) = (Checksum::default(), false);
         while let Some(chunk) = chunks.message().await.map_err(broken)? {
@@ -95,7 +95,7 @@ impl Backup {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Bytes>> {
-        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the number of remaining bytes, as reported with the last chunk.
@@ -123,11 +123,4 @@ impl FusedStream for Backup {
     }
 }
 
-impl fmt::Debug for Backup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backup")
-            .field("endpoint", &self.endpoint)
-            .field("remaining", &self.remaining)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Backup { endpoint, remaining });

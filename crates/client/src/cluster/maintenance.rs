@@ -1,20 +1,18 @@
 //! Calls about a single member, and alarms.
 
-use std::fmt;
 use std::sync::Arc;
 
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, MoveLeaderRequest, StatusRequest,
     StatusResponse,
 };
 
-use crate::client::Client;
 use crate::cluster::members::MemberId;
-use crate::endpoint::Endpoint;
-use crate::error::Result;
-use crate::keyspace::{Revision, revision};
+use crate::keyspace::revision;
 use crate::transport::{Core, Purpose, Retry};
+use crate::{Client, Endpoint, Result, Revision};
 
 /// Single member of a cluster, for calls about it; see [`Client::member`]. Clones share its connections.
 ///
@@ -148,7 +146,7 @@ impl Client {
     }
 
     async fn alarm(&self, request: AlarmRequest) -> Result<Vec<Alarm>> {
-        let answer = self.core().call(Purpose::Call, Retry::Always, request).await?.answer;
+        let answer = self.read(request).await?;
         Ok(answer.alarms.into_iter().map(Alarm::read).collect())
     }
 }
@@ -274,8 +272,4 @@ impl AlarmKind {
     }
 }
 
-impl fmt::Debug for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Member").field("endpoint", &self.endpoint).finish_non_exhaustive()
-    }
-}
+debug_fields!(Member { endpoint });

@@ -1,6 +1,5 @@
 //! The prefixes that fill a store.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,9 +8,8 @@ use stentor_proto::introspectionpb::{self, TopRequest};
 
 use crate::awaitable::awaitable;
 use crate::cluster::Member;
-use crate::error::Result;
-use crate::keyspace::IntoBytes;
 use crate::transport::{Purpose, Retry};
+use crate::{IntoBytes, Result};
 
 /// Request for the largest or busiest prefixes; see [`Member::top`]. Await it to send it.
 ///
@@ -21,7 +19,7 @@ use crate::transport::{Purpose, Retry};
 ///
 /// # Cancel safety
 /// Dropping the future cancels the request, which has no side effects.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "a request is sent when it is awaited"]
 pub struct Top {
     member: Member,
@@ -176,9 +174,3 @@ impl PrefixUsage {
 }
 
 awaitable!(Top::send -> Usage);
-
-impl fmt::Debug for Top {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Top").field("prefix", &self.request.prefix).finish_non_exhaustive()
-    }
-}

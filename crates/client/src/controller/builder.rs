@@ -1,19 +1,19 @@
-use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use futures_util::stream::{self, SelectAll};
+use parking_lot::Mutex;
+use stentor_proto::debug_fields;
 use tokio::sync::watch;
 
 use crate::controller::related::{Related, Rerun, Trigger};
 use crate::controller::run::Context;
-use crate::coordination::{Campaign, Election};
+use crate::coordination::Campaign;
 use crate::reason::BoxError;
-use crate::reflector::{Entry, Snapshot};
 use crate::transport::Backoff;
 use crate::typed::Collection;
+use crate::{Election, Entry, Snapshot};
 
 /// Options of a controller; see [`Collection::controller`] and the [module](crate::controller).
 #[must_use = "a controller does nothing until it runs"]
@@ -32,13 +32,13 @@ pub struct Controller<'a, T, S = ()> {
 
 /// Function that is called before the first run.
 pub(super) type OnStart<'a, T, S> = Box<dyn Fn(Snapshot<Entry<T>>, Context<S>) -> Started<'a> + Send + Sync + 'a>;
-type Started<'a> = Pin<Box<dyn Future<Output = Result<(), BoxError>> + Send + 'a>>;
+type Started<'a> = BoxFuture<'a, Result<(), BoxError>>;
 
 /// Has an item whenever keys should be run again.
 pub(super) type Reruns<'a> = SelectAll<Trigger<'a>>;
 
 /// Completes when the controller should end.
-pub(super) type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(super) type Shutdown = BoxFuture<'static, ()>;
 
 /// Default number of concurrent runs.
 const CONCURRENCY: usize = 8;
@@ -120,7 +120,7 @@ impl<'a, T, S> Controller<'a, T, S> {
     where
         F: FnOnce(Snapshot<Entry<T>>, Context<S>) -> R + Clone + Send + Sync + 'a,
         R: Future<Output = Result<(), E>> + Send + 'a,
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+        E: Into<BoxError>,
     {
         self.on_start = Some(Box::new(move |keys, context| {
             let started = start.clone()(keys, context);
@@ -152,7 +152,7 @@ impl<'a, T, S> Controller<'a, T, S> {
             channel.changed().await.ok()?;
             Some((Ok(Rerun::All), channel))
         });
-        self.reruns.get_mut().unwrap_or_else(PoisonError::into_inner).push(Box::pin(changes));
+        self.reruns.get_mut().push(Box::pin(changes));
         self
     }
 
@@ -180,12 +180,4 @@ impl From<&Election> for Campaign {
     }
 }
 
-impl<T, S> fmt::Debug for Controller<'_, T, S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Controller")
-            .field("collection", &self.collection)
-            .field("concurrency", &self.concurrency)
-            .field("campaign", &self.campaign)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Controller<'a, T, S> { collection, concurrency, campaign });

@@ -1,23 +1,23 @@
-use std::error::Error as StdError;
-use std::fmt;
-use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use stentor_proto::debug_fields;
 use tokio::time::Instant;
 
+use crate::controller::RunResult;
 use crate::controller::builder::{Controller, OnStart, Reruns, Shutdown};
 use crate::controller::related::{Related, Rerun};
 use crate::controller::schedule::{Outcome, Run, Schedule};
-use crate::coordination::{self, Campaign, Leadership, is_final};
-use crate::error::{Error, ErrorKind, Result};
+use crate::coordination::{self, Campaign, is_final};
 use crate::reason::{BoxError, describe};
-use crate::reflector::{Change, Changes, Entry, Reflector, Snapshot, Subscription, SubscriptionItem};
 use crate::transport::{Backoff, Random, bounded, caught, runtime, sleep_until};
 use crate::typed::Collection;
+use crate::{
+    Change, Changes, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription, SubscriptionItem,
+};
 
 /// Time in which the copy usually catches up after an election.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
@@ -106,14 +106,7 @@ impl<S> Context<S> {
     }
 }
 
-impl<S> fmt::Debug for Context<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Context")
-            .field("failures", &self.failures)
-            .field("leadership", &self.leadership)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Context<S> { failures, leadership });
 
 impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     /// Runs the handler for each key, until the [shutdown](Self::shutdown). Deleted keys are ignored.
@@ -149,7 +142,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     where
         H: FnOnce(Arc<Entry<T>>, Context<S>) -> R + Clone + Send + Sync,
         R: Future<Output = std::result::Result<Next, E>> + Send,
-        E: Into<Box<dyn StdError + Send + Sync>>,
+        E: Into<BoxError>,
     {
         self.run_with_cleanup(handler, |_, _| std::future::ready(Ok::<(), Error>(())))
     }
@@ -167,10 +160,10 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     where
         H: FnOnce(Arc<Entry<T>>, Context<S>) -> R + Clone + Send + Sync,
         R: Future<Output = std::result::Result<Next, E>> + Send,
-        E: Into<Box<dyn StdError + Send + Sync>>,
+        E: Into<BoxError>,
         C: FnOnce(Arc<Entry<T>>, Context<S>) -> D + Clone + Send + Sync,
         D: Future<Output = std::result::Result<(), F>> + Send,
-        F: Into<Box<dyn StdError + Send + Sync>>,
+        F: Into<BoxError>,
     {
         async move {
             let (handler, cleanup) = (&handler, &cleanup);
@@ -208,8 +201,8 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
             random: collection.client().core().fork_random(),
             on_start,
             state,
-            reruns: into_inner(reruns),
-            shutdown: into_inner(shutdown),
+            reruns: reruns.into_inner(),
+            shutdown: shutdown.into_inner(),
         };
         let copy = collection.reflect().start();
         tokio::select! {
@@ -245,10 +238,6 @@ async fn start_related<'a, T: Send + Sync + 'static>(
         reruns.push(trigger.await?);
     }
     Ok(())
-}
-
-fn into_inner<V>(mutex: Mutex<V>) -> V {
-    mutex.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<T: Send + Sync + 'static> Term<T> {
@@ -452,11 +441,7 @@ fn apply<T: Send + Sync + 'static>(schedule: &mut Schedule<Arc<Entry<T>>>, chang
 }
 
 /// Waits for a run, and logs its error.
-async fn outcome(
-    run: impl Future<Output = std::result::Result<Next, BoxError>>,
-    key: impl FnOnce() -> String,
-    failures: u32,
-) -> Outcome {
+async fn outcome(run: impl Future<Output = RunResult>, key: impl FnOnce() -> String, failures: u32) -> Outcome {
     let error = match caught(run).await {
         Ok(Ok(Next(None))) => return Outcome::Done,
         Ok(Ok(Next(Some(pause)))) => return Outcome::Again(pause),

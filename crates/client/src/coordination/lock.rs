@@ -1,18 +1,15 @@
 //! Distributed locks.
 
-use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::coordination::ownership::Ownership;
 use crate::coordination::queue::Session;
-use crate::error::Result;
-use crate::keyspace::IntoBytes;
-use crate::lease::Lease;
+use crate::coordination::queue_key::Wait;
+use crate::{Client, IntoBytes, Lease, Ownership, Result};
 
 /// Request for a lock; see [`Client::lock`]. Await it to wait until the lock is held, however long that takes; use
 /// `tokio::time::timeout` to set a limit.
@@ -73,14 +70,14 @@ impl Lock {
     ///
     /// Locks with the same name and lease exclude each other, but are not acquired in order.
     pub fn lease(mut self, lease: &Lease) -> Self {
-        self.session.lease(lease);
+        self.session.given = Some(lease.clone());
         self
     }
 
     /// Sets the TTL of the lease created for the lock, which is how long others wait if the holder dies; 10 s by
     /// default.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.session.ttl(ttl);
+        self.session.ttl = ttl;
         self
     }
 
@@ -93,7 +90,7 @@ impl Lock {
     /// See [`Lock`].
     pub async fn try_lock(self) -> Result<Option<LockGuard>> {
         let Lock { client, name, session } = self;
-        let entry = Ownership::try_acquire(&client, &name, session).await?;
+        let entry = Ownership::enter(&client, &name, session, Bytes::new(), Wait::Never).await?;
         Ok(entry.map(LockGuard))
     }
 
@@ -128,8 +125,4 @@ impl Deref for LockGuard {
 
 awaitable!(Lock::lock -> LockGuard);
 
-impl fmt::Debug for Lock {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lock").field("name", &self.name).field("session", &self.session).finish_non_exhaustive()
-    }
-}
+debug_fields!(Lock { name, session });

@@ -1,18 +1,13 @@
 //! Manages a client's own key in a queue, from its creation until it is certain that the key is deleted.
 
-use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::client::Client;
 use crate::coordination::cleanup::{Cleanup, MAX_REQUEST_DELAY};
-use crate::error::{Error, ErrorKind, Result};
-use crate::fault::Fault;
-use crate::keyspace::{KeyRange, KeyValue, Revision};
-use crate::lease::{Claim, Lease};
-use crate::txn::{Nested, Txn, TxnAnswer, each, get, key, list, put};
+use crate::lease::Claim;
+use crate::txn::{TxnAnswer, each, get, key, list, put};
+use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Lease, Ownership, Result, Revision};
 
 /// Behaviour if the queue is not empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,37 +42,37 @@ struct PendingCleanup {
     delayed_until: Option<Instant>,
 }
 
-/// Result of [`QueueKey::create`].
-pub(super) struct Created {
-    pub(super) key: QueueKey,
-    pub(super) revision: Revision,
-    /// True if the key is the first of the queue.
-    pub(super) is_first: bool,
-}
-
 impl QueueKey {
     pub(super) fn new(client: Client, key: Bytes, (lease, owns_lease): (Lease, bool), claim: Claim) -> QueueKey {
         let cleanup = Mutex::new(PendingCleanup { claim: Some(claim), ..PendingCleanup::default() });
         QueueKey { client, key, lease, owns_lease, created: None, cleanup }
     }
 
-    /// Creates the key, unless the queue is occupied and the caller doesn't want to wait.
-    pub(super) async fn create(mut self, queue: &KeyRange, value: Bytes, wait: Wait) -> Result<Option<Created>> {
+    /// Creates the key, unless the queue is occupied and the caller doesn't want to wait. Also returns whether it is the
+    /// first of the queue.
+    pub(super) async fn create(
+        mut self,
+        queue: KeyRange,
+        value: Bytes,
+        wait: Wait,
+    ) -> Result<Option<(Ownership, bool)>> {
         let free = match wait {
             Wait::ForTurn => key(&self.key).is_missing(),
             Wait::Never => each(queue.clone()).is_missing(),
         };
         let oldest = list(queue.clone()).oldest_first().limit(1).keys_only();
-        let body = Nested::default()
+        let txn = self
+            .client
+            .txn()
             .when(free)
             .then(put(&self.key, &value).lease(&self.lease))
             .then(oldest.clone())
             .or_else(get(&self.key))
             .or_else(oldest);
-        let sent = Txn::of(&self.client, body).send_guarded().await;
+        let sent = txn.send_guarded().await;
         if sent.as_ref().map_or_else(Error::may_have_applied, |answer| answer.maybe_applied_before) {
             // The key is missing again after it is deleted, so a delayed request could create it.
-            self.pending_cleanup().delayed_until = Some(Instant::now() + MAX_REQUEST_DELAY);
+            self.cleanup.lock().delayed_until = Some(Instant::now() + MAX_REQUEST_DELAY);
         }
         let TxnAnswer { outcome, endpoint, .. } = sent.map_err(lease_lost_if_not_found)?;
         let created = match outcome.pair(0) {
@@ -94,13 +89,12 @@ impl QueueKey {
                 return Ok(None);
             }
             None => {
-                return Err(Error::from_fault(&Fault::Protocol("the response contradicts itself about a key"), true)
-                    .at(&endpoint));
+                return Err(Error::unexpected("the response contradicts itself about a key").ambiguous().at(&endpoint));
             }
         };
         self.created = Some(created);
         let is_first = outcome.pair(1).is_some_and(|oldest| oldest.create_revision() == created);
-        Ok(Some(Created { key: self, revision: created, is_first }))
+        Ok(Some((Ownership { key: self, queue, created }, is_first)))
     }
 
     /// Takes over an existing key that was put under the same lease.
@@ -126,13 +120,9 @@ impl QueueKey {
 
     /// Records that there is nothing left to delete.
     fn mark_deleted(&self, deleted_at: Revision) {
-        let mut pending = self.pending_cleanup();
+        let mut pending = self.cleanup.lock();
         pending.claim = None;
         pending.deleted_at = deleted_at;
-    }
-
-    fn pending_cleanup(&self) -> MutexGuard<'_, PendingCleanup> {
-        self.cleanup.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn deletion(&self) -> Cleanup {
@@ -141,7 +131,7 @@ impl QueueKey {
 
     /// Deletes the key in the background, or revokes the lease that was created for it. Further calls have no effect.
     pub(super) fn clean_up(&self) {
-        let PendingCleanup { claim, mut deleted_at, delayed_until } = std::mem::take(&mut *self.pending_cleanup());
+        let PendingCleanup { claim, mut deleted_at, delayed_until } = std::mem::take(&mut *self.cleanup.lock());
         if self.owns_lease {
             let lease = self.lease.clone();
             self.client.core().runtime().spawn(async move {
@@ -188,11 +178,5 @@ fn lease_lost_if_not_found(error: Error) -> Error {
     match error.kind() {
         ErrorKind::LeaseNotFound => Error::with(ErrorKind::LeaseLost, "the lease doesn't exist"),
         _ => error,
-    }
-}
-
-impl fmt::Debug for QueueKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("QueueKey").field("key", &self.key).field("lease", &self.lease).finish_non_exhaustive()
     }
 }

@@ -1,22 +1,20 @@
-use std::fmt;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_core::{FusedStream, Stream};
-use stentor_proto::historypb::{Change, ChangesRequest, ChangesResponse, Position, ResolveRequest};
+use futures_util::StreamExt;
+use stentor_proto::debug_fields;
+use stentor_proto::historypb::{ChangesRequest, ChangesResponse, Position};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
 use crate::history::calls::Calls;
 use crate::history::feed::{Feed, Output};
 use crate::history::version::without_key;
 use crate::history::{History, Moment, Stamp};
-use crate::keyspace::{KeyRange, Revision, revision};
+use crate::keyspace::revision;
 use crate::kv::ReadPoint;
-use crate::watch::{Batch, WatchEvent, WatchItem};
+use crate::{Batch, Client, Error, ErrorKind, KeyRange, Result, Revision, WatchEvent, WatchItem};
 
 /// Request for a [`Replay`]; see [`History::watch`]. Await it to start.
 ///
@@ -79,7 +77,7 @@ impl ReplayBuilder {
 
     async fn start(self) -> Result<Replay> {
         let mut calls = Calls::new(&self.client);
-        let since = Stamp::read(calls.resolve(ResolveRequest { at: Some(self.since.to_wire()) }).await?.at)?;
+        let since = Stamp::read(calls.resolve(Some(self.since)).await?.at)?;
         let ReplayBuilder { range, prev_kv, .. } = self;
         let batches = Feed::spawn(|output| Task { calls, range, prev_kv, seen: since.revision, output }.run())?;
         Ok(Replay { since, batches })
@@ -94,7 +92,7 @@ impl Replay {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Batch>> {
-        poll_fn(|cx| self.batches.poll_next(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the revision after which the changes begin.
@@ -117,11 +115,7 @@ impl FusedStream for Replay {
     }
 }
 
-impl fmt::Debug for Replay {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replay").field("since", &self.since).finish_non_exhaustive()
-    }
-}
+debug_fields!(Replay { since });
 
 /// Alternates between reading history and watching.
 struct Task {
@@ -155,7 +149,10 @@ impl Task {
             let page = self.page(&request).await?;
             let next = page.next.ok_or_else(|| Error::with(ErrorKind::Protocol, "a page without a position"))?;
             for change in page.changes {
-                let event = event(change, self.prev_kv).ok_or_else(without_key)?.without(namespace.len());
+                let version = change.version.ok_or_else(without_key)?;
+                let kind = if version.deleted { EventType::Delete } else { EventType::Put };
+                let event = Event { r#type: kind.into(), kv: version.kv, prev_kv: change.prev_kv };
+                let event = namespace.event(event, self.prev_kv).ok_or_else(without_key)?;
                 if self.range.contains(event.kv().key()) {
                     events.push(event);
                 }
@@ -178,7 +175,7 @@ impl Task {
     async fn page(&mut self, request: &ChangesRequest) -> Result<ChangesResponse> {
         let mut pauses = self.calls.client.core().backoff.start();
         loop {
-            match self.calls.changes(request.clone()).await {
+            match self.calls.page(request).await {
                 Err(error) if error.is_recoverable() => {
                     tokio::time::sleep(self.calls.client.core().pause(&mut pauses)).await;
                 }
@@ -200,11 +197,4 @@ impl Task {
         }
         Ok(())
     }
-}
-
-/// Converts a change to the event that a watch would have delivered. `None` if its pair is missing.
-fn event(change: Change, prev_asked: bool) -> Option<WatchEvent> {
-    let version = change.version?;
-    let kind = if version.deleted { EventType::Delete } else { EventType::Put };
-    WatchEvent::read(Event { r#type: kind.into(), kv: version.kv, prev_kv: change.prev_kv }, prev_asked)
 }

@@ -1,12 +1,9 @@
-use std::fmt;
-
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::Result;
-use crate::keyspace::{KeyRange, Revision};
 use crate::kv::read_point::ReadPoint;
+use crate::{Client, KeyRange, Result, Revision};
 
 /// Request for the number of keys in a range; see [`Client::count`]. Await it to send it.
 ///
@@ -54,8 +51,4 @@ impl Count {
 
 awaitable!(Count::send -> u64);
 
-impl fmt::Debug for Count {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Count").field("range", &self.range).field("at", &self.at).finish_non_exhaustive()
-    }
-}
+debug_fields!(Count { range, at });

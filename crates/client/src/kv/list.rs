@@ -1,15 +1,13 @@
 use std::cmp::Reverse;
-use std::fmt;
 
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::Result;
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue, Revision};
-use crate::kv::pages::{ListOptions, Pages};
+use crate::kv::pages::ListOptions;
 use crate::kv::read_point::ReadPoint;
+use crate::{Client, IntoBytes, KeyRange, KeyValue, Listing, Pages, Result, Revision};
 
 /// List request; see [`Client::list`]. Await it to read the complete list, or use [`pages`](Self::pages) to process it
 /// in pages. All pairs are of the same revision.
@@ -29,16 +27,8 @@ pub struct ListBuilder {
     at: Revision,
 }
 
-/// Result of a list: the pairs in key order, and their revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listing {
-    pub(super) pairs: Vec<KeyValue>,
-    pub(super) point: ReadPoint,
-    pub(super) has_more: bool,
-}
-
 /// Default maximum number of pairs per request.
-const PAGE_ENTRIES: usize = 1000;
+pub(crate) const PAGE_ENTRIES: usize = 1000;
 
 impl Client {
     /// Lists all pairs of a range at one revision. Large lists are read in pages.
@@ -52,6 +42,14 @@ impl Client {
     /// }
     /// println!("as of revision {}", services.revision());
     /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A string alone is not accepted, since it could mean a key or a prefix:
+    ///
+    /// ```compile_fail,E0308
+    /// # fn example(client: stentor_client::Client) {
+    /// client.list("/task/");
     /// # }
     /// ```
     pub fn list(&self, range: KeyRange) -> ListBuilder {
@@ -225,55 +223,6 @@ fn last_before(revision: Revision) -> i64 {
     revision.previous().get().max(1)
 }
 
-impl Listing {
-    /// Returns the pairs in key order.
-    pub fn pairs(&self) -> &[KeyValue] {
-        &self.pairs
-    }
-
-    /// Returns the pairs in key order.
-    pub fn into_pairs(self) -> Vec<KeyValue> {
-        self.pairs
-    }
-
-    /// Returns the revision of the list. To receive all later changes, watch
-    /// [after](crate::request::WatchBuilder::after) the list.
-    pub fn revision(&self) -> Revision {
-        self.point.revision
-    }
-
-    /// Returns whether the [limit](ListBuilder::limit) has left out pairs.
-    pub fn has_more(&self) -> bool {
-        self.has_more
-    }
-
-    pub(super) fn point(&self) -> ReadPoint {
-        self.point
-    }
-}
-
-impl IntoIterator for Listing {
-    type Item = KeyValue;
-    type IntoIter = std::vec::IntoIter<KeyValue>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.pairs.into_iter()
-    }
-}
-
-impl<'a> IntoIterator for &'a Listing {
-    type Item = &'a KeyValue;
-    type IntoIter = std::slice::Iter<'a, KeyValue>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.pairs.iter()
-    }
-}
-
 awaitable!(ListBuilder::read -> Listing);
 
-impl fmt::Debug for ListBuilder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ListBuilder").field("range", &self.options.range).field("at", &self.at).finish_non_exhaustive()
-    }
-}
+debug_fields!(ListBuilder { range: options.range, at });

@@ -1,11 +1,7 @@
-use std::fmt;
-
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{ErrorKind, Result};
-use crate::keyspace::KeyRange;
-use crate::kv::list::{ListBuilder, Listing};
-use crate::watch::{Watch, WatchBuilder};
+use crate::kv::ListBuilder;
+use crate::watch::WatchBuilder;
+use crate::{Client, ErrorKind, KeyRange, Listing, Result, Watch};
 
 /// A list followed by a watch; see [`Client::list_then_watch`]. Await it to read the list and start the watch.
 ///
@@ -19,7 +15,7 @@ use crate::watch::{Watch, WatchBuilder};
 ///
 /// # Cancel safety
 /// Dropping the future cancels the list and the watch.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 #[must_use = "nothing is read or watched until it is awaited"]
 pub struct ListThenWatch {
     list: ListBuilder,
@@ -75,9 +71,3 @@ impl ListThenWatch {
 }
 
 awaitable!(ListThenWatch::start -> (Listing, Watch));
-
-impl fmt::Debug for ListThenWatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ListThenWatch").field("list", &self.list).field("watch", &self.watch).finish()
-    }
-}

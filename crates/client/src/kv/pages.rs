@@ -1,44 +1,39 @@
 //! Reads a list in pages.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_core::{FusedStream, Stream};
-use stentor_proto::KeyRange as Interval;
+use futures_util::StreamExt;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use tokio::task::JoinHandle;
+use stentor_proto::{KeyInterval, debug_fields};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, KeyValue, Revision};
-use crate::kv::Listing;
 use crate::kv::read_point::ReadPoint;
 use crate::transport::{Answered, Limit, Plan, Purpose, Retry, grpc, runtime};
+use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Listing, Result, Revision};
 
 /// Stream of the pages of a list; see [`ListBuilder::pages`](crate::request::ListBuilder::pages). Use it as a
 /// [`Stream`] or call [`next`](Self::next).
 #[must_use = "pages are read when they are asked for"]
 pub struct Pages {
+    /// Its limits shrink while the list is read: `limit` counts only the remaining pairs.
     options: ListOptions,
     /// Unread parts of the range, in ascending order.
-    rest: VecDeque<Interval>,
+    rest: VecDeque<KeyInterval>,
     /// Revision and cluster of all pages.
-    point: ReadPoint,
-    /// Maximum number of pairs per page.
-    page_entries: usize,
-    /// Maximum number of pairs in the remaining pages.
-    left: usize,
+    pub(super) point: ReadPoint,
     /// Average size of a pair on the last page; `None` before the first page.
     pair_bytes: Option<usize>,
     /// True if the limit has left out pairs.
     has_more: bool,
-    pending: Option<PageTask>,
+    /// Task that reads a page. It makes progress even if the program polls something else meanwhile.
+    pending: Option<AbortOnDropHandle<PageAnswer>>,
 }
 
 /// Options of a list.
@@ -59,28 +54,25 @@ pub(super) struct ListOptions {
 impl ListOptions {
     /// Returns the intervals to read, in ascending order. There is at least one, since even an empty list has a
     /// revision.
-    pub(super) fn parts(&self) -> Vec<Interval> {
+    pub(super) fn parts(&self) -> Vec<KeyInterval> {
         let parts = self.range.parts();
         let Some(last) = &self.after else { return parts };
         let next = next_key(last);
         let rest = parts.into_iter().filter(|part| !part.ends_before(&next));
         let rest: Vec<_> = rest.map(|part| if part.start() <= last { after(last, &part) } else { part }).collect();
-        if rest.is_empty() { vec![Interval::interval(next.clone(), next)] } else { rest }
+        if rest.is_empty() { vec![KeyInterval::interval(next.clone(), next)] } else { rest }
     }
 }
 
 /// Request for one page.
 struct PageRequest {
     client: Client,
-    part: Interval,
+    part: KeyInterval,
     options: RangeRequest,
     entries: usize,
 }
 
 type PageAnswer = Result<Answered<RangeResponse>>;
-
-/// Task that reads a page. It makes progress even if the program polls something else meanwhile.
-struct PageTask(JoinHandle<PageAnswer>);
 
 /// Size of the first page, before the size of the pairs is known.
 const FIRST_PAGE_ENTRIES: usize = 100;
@@ -93,9 +85,8 @@ const FEWER: usize = 10;
 
 impl Pages {
     pub(super) fn new(options: ListOptions, point: ReadPoint) -> Pages {
-        let (page_entries, left) = (options.page_entries, options.limit);
         let rest = options.parts().into();
-        Pages { options, rest, point, page_entries, left, pair_bytes: None, has_more: false, pending: None }
+        Pages { options, rest, point, pair_bytes: None, has_more: false, pending: None }
     }
 
     /// Returns the next page, or `None` after the last. There is at least one page, which may be empty. An error is the
@@ -104,7 +95,7 @@ impl Pages {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Vec<KeyValue>>> {
-        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the revision of the list; [`Revision::ZERO`] before the first page, unless a revision was requested. To
@@ -118,20 +109,16 @@ impl Pages {
         self.has_more
     }
 
-    pub(super) fn point(&self) -> ReadPoint {
-        self.point
-    }
-
     /// Reads all remaining pages, without a background task.
     pub(crate) async fn read(mut self) -> Result<Listing> {
         let mut pairs = Vec::new();
         while let Some(request) = self.next_request() {
             let answered = request.send().await;
-            if let Some(page) = self.take(answered) {
+            if let Some(page) = self.accept(answered) {
                 pairs.extend(page?);
             }
         }
-        Ok(Listing { pairs, point: self.point, has_more: self.has_more })
+        Ok(Listing::new(pairs, self.point.revision, self.point.cluster.id(), self.has_more))
     }
 
     /// Returns the next request, or `None` at the end.
@@ -144,16 +131,16 @@ impl Pages {
     /// Returns the number of pairs to request next.
     fn next_entries(&self) -> usize {
         let fitting = self.pair_bytes.map_or(FIRST_PAGE_ENTRIES, |bytes| PAGE_BYTES / bytes.max(1));
-        fitting.min(self.left).clamp(1, self.page_entries)
+        fitting.min(self.options.limit).clamp(1, self.options.page_entries)
     }
 
     /// Processes an answer and returns its page, or `None` if the request must be repeated.
-    fn take(&mut self, answered: PageAnswer) -> Option<Result<Vec<KeyValue>>> {
+    fn accept(&mut self, answered: PageAnswer) -> Option<Result<Vec<KeyValue>>> {
         let (client, entries) = (&self.options.client, self.next_entries());
         let answer = match self.point.check(client, answered) {
             // Some servers and proxies have a limit for the size of responses.
             Err(error) if error.kind() == ErrorKind::TooLarge && entries > 1 => {
-                self.page_entries = entries / 2;
+                self.options.page_entries = entries / 2;
                 return None;
             }
             Err(error) => {
@@ -174,9 +161,9 @@ impl Pages {
             self.rest.push_front(after(last.key(), &part));
         }
         // If the limit is reached at the end of a part, one pair of the next shows whether there are more.
-        self.has_more = pairs.len() + usize::from(answer.more) > self.left;
-        pairs.truncate(self.left);
-        self.left -= pairs.len();
+        self.has_more = pairs.len() + usize::from(answer.more) > self.options.limit;
+        pairs.truncate(self.options.limit);
+        self.options.limit -= pairs.len();
         if self.has_more {
             self.rest.clear();
         }
@@ -207,17 +194,14 @@ impl PageRequest {
 }
 
 /// Returns the rest of `part` after `key`.
-fn after(key: &Bytes, part: &Interval) -> Interval {
+fn after(key: &Bytes, part: &KeyInterval) -> KeyInterval {
     let (_, range_end) = part.to_wire();
-    Interval::from_wire(next_key(key), range_end)
+    KeyInterval::from_wire(next_key(key), range_end)
 }
 
 /// Returns the lowest key above `key`.
 fn next_key(key: &Bytes) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
+    [&key[..], b"\0"].concat().into()
 }
 
 impl Stream for Pages {
@@ -229,17 +213,19 @@ impl Stream for Pages {
                 Some(task) => task,
                 None => match (self.next_request(), runtime::current()) {
                     (None, _) => return Poll::Ready(None),
-                    (Some(request), Ok(runtime)) => PageTask(runtime.spawn(request.send().in_current_span())),
-                    (Some(_), Err(error)) => return Poll::Ready(self.take(Err(error))),
+                    (Some(request), Ok(runtime)) => {
+                        AbortOnDropHandle::new(runtime.spawn(request.send().in_current_span()))
+                    }
+                    (Some(_), Err(error)) => return Poll::Ready(self.accept(Err(error))),
                 },
             };
-            let Poll::Ready(answered) = Pin::new(&mut task.0).poll(cx) else {
+            let Poll::Ready(answered) = Pin::new(&mut task).poll(cx) else {
                 self.pending = Some(task);
                 return Poll::Pending;
             };
             // The runtime of the task has shut down.
             let answered = answered.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed)));
-            if let Some(page) = self.take(answered) {
+            if let Some(page) = self.accept(answered) {
                 return Poll::Ready(Some(page));
             }
         }
@@ -252,14 +238,4 @@ impl FusedStream for Pages {
     }
 }
 
-impl Drop for PageTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-impl fmt::Debug for Pages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pages").field("rest", &self.rest).field("revision", &self.revision()).finish_non_exhaustive()
-    }
-}
+debug_fields!(Pages { rest, revision: point.revision });

@@ -1,13 +1,11 @@
 //! Combines several reads into one consistent read.
 
-use stentor_proto::KeyRange as Interval;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KnownCluster, Revision, revision};
-use crate::kv::{Listing, Pages};
+use crate::keyspace::{KnownCluster, revision};
 use crate::transport::{Answered, Purpose, Retry};
+use crate::{Client, Error, ErrorKind, Listing, Pages, Result, Revision};
 
 /// Point in the history of a store: a revision, and the cluster to which it belongs. A [`Revision`] alone converts to a
 /// point of an unknown cluster. See [`WatchBuilder::after`](crate::request::WatchBuilder::after).
@@ -46,13 +44,13 @@ impl From<Revision> for ReadPoint {
 
 impl From<&Listing> for ReadPoint {
     fn from(list: &Listing) -> ReadPoint {
-        list.point()
+        ReadPoint { revision: list.revision(), cluster: KnownCluster::new(list.cluster_id()) }
     }
 }
 
 impl From<&Pages> for ReadPoint {
     fn from(list: &Pages) -> ReadPoint {
-        list.point()
+        list.point
     }
 }
 
@@ -79,7 +77,7 @@ impl ReadPoint {
     pub(crate) async fn range(
         &mut self,
         client: &Client,
-        part: &Interval,
+        part: &KeyInterval,
         options: RangeRequest,
     ) -> Result<RangeResponse> {
         let (key, range_end) = client.namespace().to_wire(part)?;
@@ -111,10 +109,6 @@ impl ReadPoint {
             return error;
         }
         let text = format!("the store has not reached revision {}, of which it was read", self.revision);
-        let reset = Error::history_reset(0, text).after(error.attempts());
-        match error.endpoint() {
-            Some(endpoint) => reset.at(endpoint),
-            None => reset,
-        }
+        Error::history_reset(0, text).instead_of(error)
     }
 }

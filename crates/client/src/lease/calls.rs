@@ -1,9 +1,9 @@
 //! Single calls on leases.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -12,11 +12,8 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, Result};
-use crate::fault::Fault;
-use crate::keyspace::LeaseId;
 use crate::transport::{Answered, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub};
+use crate::{Client, Error, LeaseId, Result};
 
 /// Request for a new lease; see [`Client::lease_grant`]. Await it to send it.
 ///
@@ -134,7 +131,7 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn lease_list(&self) -> Result<Vec<LeaseId>> {
-        let answer = self.core().call(Purpose::Call, Retry::Always, LeaseLeasesRequest {}).await?.answer;
+        let answer = self.read(LeaseLeasesRequest {}).await?;
         Ok(answer.leases.into_iter().filter_map(|lease| LeaseId::new(lease.id)).collect())
     }
 }
@@ -156,8 +153,8 @@ impl LeaseGrant {
         let Answered { answer, connection, sent, .. } =
             self.client.core().call(Purpose::Lease, retry, self.request).await?;
         let id = LeaseId::new(answer.id).ok_or_else(|| {
-            let fault = Fault::Protocol("the granted lease has no ID");
-            Error::from_fault(&fault, retry == Retry::IfNotApplied).at(&connection.endpoint)
+            let error = Error::unexpected("the granted lease has no ID").at(&connection.endpoint);
+            if retry == Retry::Always { error } else { error.ambiguous() }
         })?;
         Ok((Granted { id, ttl: from_seconds(answer.ttl) }, sent))
     }
@@ -171,7 +168,7 @@ impl TimeToLive {
     }
 
     async fn send(self) -> Result<Option<LeaseInfo>> {
-        let answer = self.client.core().call(Purpose::Call, Retry::Always, self.request).await?.answer;
+        let answer = self.client.read(self.request).await?;
         // A missing lease has a TTL of -1. The remaining time of an expiring one can be negative.
         let (Some(id), true) = (LeaseId::new(answer.id), answer.granted_ttl > 0) else { return Ok(None) };
         let namespace = self.client.namespace();
@@ -228,17 +225,8 @@ fn from_seconds(ttl: i64) -> Duration {
 awaitable!(LeaseGrant::send -> Granted);
 awaitable!(TimeToLive::send -> Option<LeaseInfo>);
 
-impl fmt::Debug for LeaseGrant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeaseGrant").field("request", &self.request).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for TimeToLive {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TimeToLive").field("request", &self.request).finish_non_exhaustive()
-    }
-}
+debug_fields!(LeaseGrant { request });
+debug_fields!(TimeToLive { request });
 
 #[cfg(test)]
 mod tests {

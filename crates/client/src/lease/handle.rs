@@ -5,19 +5,19 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
+use stentor_proto::debug_fields;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 
 use crate::awaitable::awaitable;
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::LeaseId;
-use crate::lease::calls::{Granted, LeaseGrant};
+use crate::lease::calls::LeaseGrant;
 use crate::lease::claims::Claims;
 use crate::lease::keeper::{Keeper, KeeperHandle};
-use crate::lease::renewal::{LeaseLoss, LeaseState, Validity};
+use crate::lease::renewal::Validity;
 use crate::transport::runtime;
+use crate::{Client, Error, ErrorKind, Granted, LeaseId, LeaseLoss, LeaseState, Result};
 
 /// Lease that renews itself; see [`Client::lease`]. Clones refer to the same lease.
 ///
@@ -235,7 +235,7 @@ impl LeaseChanges {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<LeaseState> {
-        std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+        StreamExt::next(self).await
     }
 }
 
@@ -276,8 +276,4 @@ impl fmt::Debug for Lease {
     }
 }
 
-impl fmt::Debug for LeaseChanges {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeaseChanges").field("last", &self.last).finish_non_exhaustive()
-    }
-}
+debug_fields!(LeaseChanges { last });

@@ -4,8 +4,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
-use crate::keyspace::KeyValue;
+use crate::KeyValue;
+use crate::reason::{BoxError, Reason, describe};
 
 /// Element type of a [`Reflector`](crate::Reflector): the pair itself, or an [`Entry`]. This trait is sealed.
 ///
@@ -29,6 +31,7 @@ mod sealed {
 
 /// A pair with its decoded value; see [`ReflectBuilder::decode`](crate::request::ReflectBuilder::decode). It
 /// dereferences to the decoded value.
+#[derive(Debug)]
 pub struct Entry<T> {
     pub(crate) pair: KeyValue,
     pub(crate) value: T,
@@ -41,11 +44,8 @@ pub struct DecodeError(Arc<Undecoded>);
 
 struct Undecoded {
     pair: KeyValue,
-    reason: Reason,
+    reason: BoxError,
 }
-
-/// Error of the decoder.
-pub(super) type Reason = Box<dyn Error + Send + Sync>;
 
 /// Result of decoding a pair.
 pub(super) type Decoded<V> = Result<Arc<V>, DecodeError>;
@@ -112,7 +112,7 @@ impl<T> Deref for Entry<T> {
 }
 
 impl DecodeError {
-    pub(crate) fn new(pair: KeyValue, reason: Reason) -> DecodeError {
+    pub(crate) fn new(pair: KeyValue, reason: BoxError) -> DecodeError {
         DecodeError(Arc::new(Undecoded { pair, reason }))
     }
 
@@ -152,37 +152,18 @@ impl<V: Pair> Slot<V> {
     }
 }
 
-impl<T> Entry<T> {
-    pub(super) fn decoded(pair: KeyValue, decoded: Result<T, Reason>) -> Decoded<Entry<T>> {
-        match decoded {
-            Ok(value) => Ok(Arc::new(Entry { pair, value })),
-            Err(reason) => Err(DecodeError::new(pair, reason)),
-        }
-    }
-}
-
-impl<T: fmt::Debug> fmt::Debug for Entry<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entry").field("pair", &self.pair).field("value", &self.value).finish()
-    }
-}
-
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "invalid value of {}: {}", self.pair().key().escape_ascii(), crate::reason::describe(self.reason()))
+        write!(f, "invalid value of {}: {}", self.pair().key().escape_ascii(), describe(self.reason()))
     }
 }
 
-impl fmt::Debug for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DecodeError").field("pair", &self.0.pair).field("reason", &self.0.reason).finish()
-    }
-}
+debug_fields!(DecodeError { pair: 0.pair, reason: 0.reason });
 
 impl Error for DecodeError {}
 
 impl From<DecodeError> for crate::Error {
     fn from(error: DecodeError) -> crate::Error {
-        crate::Error::with(crate::ErrorKind::InvalidValue, crate::reason::Reason::of(error))
+        crate::Error::with(crate::ErrorKind::InvalidValue, Reason::of(error))
     }
 }

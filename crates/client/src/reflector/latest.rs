@@ -1,19 +1,15 @@
 //! The latest value of one key, in a channel of tokio.
 
-use std::fmt;
-use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
 
+use stentor_proto::debug_fields;
 use tokio::sync::watch;
 
-use crate::client::Client;
-use crate::error::Result;
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue};
+use crate::reason::BoxError;
 use crate::reflector::builder::ReflectBuilder;
-use crate::reflector::entry::{Entry, Pair};
-use crate::reflector::handle::Reflector;
 use crate::transport::runtime;
+use crate::{Client, Entry, IntoBytes, KeyRange, KeyValue, Pair, Reflector, Result};
 
 /// Request for the latest value of a key; see [`Client::latest`]. Await it to read the current value. Without a server, this
 /// waits indefinitely; use `tokio::time::timeout` to set a limit.
@@ -63,7 +59,7 @@ impl<V: Pair> Latest<V> {
     pub fn decode<T, E, F>(self, decode: F) -> Latest<Entry<T>>
     where
         T: Send + Sync + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+        E: Into<BoxError>,
         F: Fn(&KeyValue) -> std::result::Result<T, E> + Send + Sync + 'static,
     {
         Latest { copy: self.copy.decode(decode), allow_invalid: self.allow_invalid }
@@ -85,7 +81,7 @@ impl<V: Pair> Latest<V> {
             return Err(error.clone().into());
         }
         let (sender, receiver) = watch::channel(now.entries().first().cloned());
-        copy.runtime().clone().spawn(async move {
+        copy.options().client.core().runtime().clone().spawn(async move {
             loop {
                 tokio::select! {
                     () = sender.closed() => return,
@@ -125,8 +121,4 @@ impl<V> Clone for Latest<V> {
     }
 }
 
-impl<V> fmt::Debug for Latest<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Latest").field("copy", &self.copy).field("allow_invalid", &self.allow_invalid).finish()
-    }
-}
+debug_fields!(Latest<V> { copy, allow_invalid });

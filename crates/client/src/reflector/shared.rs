@@ -2,21 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::error::{Error, Result};
-use crate::keyspace::Revision;
-use crate::reflector::entry::Pair;
-use crate::reflector::status::State;
+use crate::reflector::status::SyncState;
 use crate::reflector::store::Store;
+use crate::{Error, Pair, Result, Revision};
 
-pub(super) struct Shared<V> {
+pub(super) struct SharedCopy<V> {
     store: RwLock<Store<V>>,
     /// Updated after the store, so that a caller waiting for a state finds it in the store.
-    state: watch::Sender<State>,
+    state: watch::Sender<SyncState>,
     pub(super) waiters: Waiters,
 }
 
@@ -34,29 +32,29 @@ pub(super) struct Waiting<'a> {
     revision: Revision,
 }
 
-impl<V: Pair> Shared<V> {
-    pub(super) fn new() -> Shared<V> {
-        Shared {
+impl<V: Pair> SharedCopy<V> {
+    pub(super) fn new() -> SharedCopy<V> {
+        SharedCopy {
             store: RwLock::new(Store::new()),
-            state: watch::Sender::new(State::new(Instant::now())),
+            state: watch::Sender::new(SyncState::new(Instant::now())),
             waiters: Waiters::default(),
         }
     }
 
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Store<V>> {
-        self.store.read().unwrap_or_else(PoisonError::into_inner)
+        self.store.read()
     }
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Store<V>> {
-        self.store.write().unwrap_or_else(PoisonError::into_inner)
+        self.store.write()
     }
 
-    pub(super) fn with_state<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    pub(super) fn with_state<T>(&self, look: impl FnOnce(&SyncState) -> T) -> T {
         look(&self.state.borrow())
     }
 
     /// Publishes the state of the store, and other changes of the state.
-    pub(super) fn publish(&self, change: impl FnOnce(&mut State)) {
+    pub(super) fn publish(&self, change: impl FnOnce(&mut SyncState)) {
         let (revision, len, invalid) = {
             let store = self.read();
             (store.revision(), store.len(), store.invalid_len())
@@ -91,7 +89,7 @@ impl<V: Pair> Shared<V> {
     }
 
     /// Waits until a condition holds. Fails if there is an error that is not temporary.
-    pub(super) async fn until(&self, done: impl Fn(&State, &Store<V>) -> bool) -> Result<()> {
+    pub(super) async fn until(&self, done: impl Fn(&SyncState, &Store<V>) -> bool) -> Result<()> {
         let mut state = self.state.subscribe();
         loop {
             {
@@ -110,25 +108,21 @@ impl<V: Pair> Shared<V> {
 }
 
 impl Waiters {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Revision, usize>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn wait_for(&self, revision: Revision) -> Waiting<'_> {
-        *self.lock().entry(revision).or_default() += 1;
+        *self.waiting.lock().entry(revision).or_default() += 1;
         self.added.notify_one();
         Waiting { waiters: self, revision }
     }
 
     /// Returns whether a caller waits for something beyond `revision`.
     pub(super) fn is_beyond(&self, revision: Revision) -> bool {
-        self.lock().range((Bound::Excluded(revision), Bound::Unbounded)).next().is_some()
+        self.waiting.lock().range((Bound::Excluded(revision), Bound::Unbounded)).next().is_some()
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut waiting = self.waiters.lock();
+        let mut waiting = self.waiters.waiting.lock();
         if let Some(count) = waiting.get_mut(&self.revision) {
             *count -= 1;
             if *count == 0 {

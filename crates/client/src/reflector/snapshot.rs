@@ -1,12 +1,11 @@
-use std::fmt;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use crate::keyspace::{KeyValue, Revision};
-use crate::reflector::entry::{DecodeError, Pair};
+use crate::{DecodeError, KeyValue, Pair, Revision};
 
 /// The content of a [`Reflector`](crate::Reflector) or a [`Collection`](crate::typed::Collection) at one revision, in key
 /// order.
+#[derive(Debug)]
 pub struct Snapshot<V = KeyValue> {
     entries: Vec<Arc<V>>,
     invalid: Vec<DecodeError>,
@@ -50,21 +49,16 @@ impl<V: Pair> Snapshot<V> {
 
     /// Returns the entries between two keys.
     pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> &[Arc<V>] {
-        let first_at = |key: &K, after_it: bool| {
-            let key = key.as_ref();
-            self.entries.partition_point(|entry| {
-                let mine = entry.pair().key().as_ref();
-                mine < key || (after_it && mine == key)
-            })
-        };
+        let below = |key: &K| self.entries.partition_point(|entry| entry.pair().key() < key.as_ref());
+        let up_to = |key: &K| self.entries.partition_point(|entry| entry.pair().key() <= key.as_ref());
         let start = match range.start_bound() {
-            Bound::Included(key) => first_at(key, false),
-            Bound::Excluded(key) => first_at(key, true),
+            Bound::Included(key) => below(key),
+            Bound::Excluded(key) => up_to(key),
             Bound::Unbounded => 0,
         };
         let end = match range.end_bound() {
-            Bound::Included(key) => first_at(key, true),
-            Bound::Excluded(key) => first_at(key, false),
+            Bound::Included(key) => up_to(key),
+            Bound::Excluded(key) => below(key),
             Bound::Unbounded => self.entries.len(),
         };
         self.entries.get(start..end).unwrap_or_default()
@@ -98,15 +92,5 @@ impl<'a, V> IntoIterator for &'a Snapshot<V> {
 impl<V> Clone for Snapshot<V> {
     fn clone(&self) -> Self {
         Snapshot { entries: self.entries.clone(), invalid: self.invalid.clone(), revision: self.revision }
-    }
-}
-
-impl<V: fmt::Debug> fmt::Debug for Snapshot<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Snapshot")
-            .field("revision", &self.revision)
-            .field("entries", &self.entries)
-            .field("invalid", &self.invalid)
-            .finish()
     }
 }

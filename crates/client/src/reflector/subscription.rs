@@ -1,17 +1,12 @@
-use std::fmt;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_core::{FusedStream, Stream};
+use futures_util::StreamExt;
+use stentor_proto::debug_fields;
 
-use crate::error::Result;
-use crate::keyspace::KeyValue;
-use crate::reflector::change::SubscriptionItem;
-use crate::reflector::entry::Pair;
-use crate::reflector::handle::Reflector;
-use crate::reflector::snapshot::Snapshot;
 use crate::reflector::store::SubscriberId;
+use crate::{KeyValue, Pair, Reflector, Result, Snapshot, SubscriptionItem};
 
 /// Stream of changes to a [`Reflector`]'s copy, with the changes of each revision in one item; see
 /// [`Reflector::subscribe`].
@@ -33,16 +28,12 @@ impl<V: Pair> Reflector<V> {
     /// Returns the current content and a stream of all later changes, without gaps or repetitions. If the copy is not
     /// complete yet, the snapshot is empty and the first change contains everything.
     pub fn subscribe(&self) -> (Snapshot<V>, Subscription<V>) {
-        let (id, snapshot) = self.shared().write().subscribe(self.subscriber_changes());
-        (snapshot, Subscription::new(id, self.clone()))
+        let (id, snapshot) = self.shared().write().subscribe(self.options().subscriber_changes);
+        (snapshot, Subscription { id, reflector: self.clone(), ended: false })
     }
 }
 
 impl<V: Pair> Subscription<V> {
-    pub(super) fn new(id: SubscriberId, reflector: Reflector<V>) -> Subscription<V> {
-        Subscription { id, reflector, ended: false }
-    }
-
     /// Returns the next item, or `None` after the last.
     ///
     /// # Errors
@@ -51,21 +42,12 @@ impl<V: Pair> Subscription<V> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<SubscriptionItem<V>>> {
-        poll_fn(|cx| self.poll_item(cx)).await
+        StreamExt::next(self).await
     }
 
     /// Returns the reflector.
     pub fn reflector(&self) -> &Reflector<V> {
         &self.reflector
-    }
-
-    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<SubscriptionItem<V>>>> {
-        if self.ended {
-            return Poll::Ready(None);
-        }
-        let item = ready!(self.reflector.shared().write().poll_take(self.id, cx));
-        self.ended = !matches!(item, Some(Ok(_)));
-        Poll::Ready(item)
     }
 }
 
@@ -79,7 +61,12 @@ impl<V: Pair> Stream for Subscription<V> {
     type Item = Result<SubscriptionItem<V>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_item(cx)
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        let item = ready!(self.reflector.shared().write().poll_take(self.id, cx));
+        self.ended = !matches!(item, Some(Ok(_)));
+        Poll::Ready(item)
     }
 }
 
@@ -89,8 +76,4 @@ impl<V: Pair> FusedStream for Subscription<V> {
     }
 }
 
-impl<V: Pair> fmt::Debug for Subscription<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subscription").field("reflector", &self.reflector).finish_non_exhaustive()
-    }
-}
+debug_fields!(Subscription<V: Pair> { reflector });

@@ -13,7 +13,7 @@ use crate::keyspace::{KeyValue, Revision};
 use crate::reflector::change::{Change, Changes, SubscriptionItem};
 use crate::reflector::entry::{Decoded, Entry};
 use crate::reflector::relist::{OutOfOrder, Relist};
-use crate::reflector::status::State;
+use crate::reflector::status::SyncState;
 use crate::reflector::store::{Op, Store, SubscriberId};
 use crate::transport::Random;
 
@@ -24,8 +24,10 @@ type Value = Entry<u64>;
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
 fn decode(pair: &KeyValue) -> Decoded<Value> {
-    let decoded = pair.value_str().unwrap().parse::<u64>().map_err(Into::into);
-    Entry::decoded(pair.clone(), decoded)
+    match pair.value_str().unwrap().parse::<u64>() {
+        Ok(value) => Ok(std::sync::Arc::new(Entry { pair: pair.clone(), value })),
+        Err(error) => Err(crate::DecodeError::new(pair.clone(), error.into())),
+    }
 }
 
 fn is_good(pair: &KeyValue) -> bool {
@@ -38,7 +40,7 @@ fn revision(n: i64) -> Revision {
 
 fn pair(key: &str, value: &str, modified: i64) -> KeyValue {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
-    KeyValue::read(mvccpb::KeyValue {
+    crate::keyspace::Namespace::default().pair(mvccpb::KeyValue {
         key,
         value,
         create_revision: modified,
@@ -447,7 +449,7 @@ fn reflector_handles_are_send_and_sync() {
 #[test]
 fn permission_errors_are_reported_until_they_are_resolved() {
     let now = tokio::time::Instant::now();
-    let mut state = State::new(now);
+    let mut state = SyncState::new(now);
     assert!(state.refusal().is_none(), "the reflector has only just started");
     for passes in [ErrorKind::Unavailable, ErrorKind::Busy, ErrorKind::Compacted] {
         state.out_of_sync(Some(Error::new(passes)), now);

@@ -1,9 +1,6 @@
 //! Waits until the content of a copy meets a condition.
 
-use crate::error::Result;
-use crate::reflector::entry::Pair;
-use crate::reflector::handle::Reflector;
-use crate::reflector::snapshot::Snapshot;
+use crate::{Pair, Reflector, Result, Snapshot};
 
 impl<V: Pair> Reflector<V> {
     /// Waits until a condition holds for the content of the copy, and returns that content. The condition is checked when
@@ -31,7 +28,7 @@ impl<V: Pair> Reflector<V> {
     /// The future is cancel safe.
     pub async fn wait_until(&self, mut condition: impl FnMut(&Snapshot<V>) -> bool) -> Result<Snapshot<V>> {
         let shared = self.shared();
-        shared.until(|state, _| state.complete).await?;
+        shared.until(|state, _| state.is_complete()).await?;
         loop {
             // The state is published after the content. If that changes in between, it is checked again.
             let checked = shared.with_state(|state| (state.revision, state.lists));

@@ -1,17 +1,18 @@
-use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
+use stentor_proto::debug_fields;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
-use crate::kv::Swap;
 use crate::reason::{BoxError, Reason};
-use crate::reflector::{DecodeError, Entry, Latest, ReflectBuilder, Snapshot};
+use crate::reflector::{Latest, ReflectBuilder};
 use crate::txn::stm::Transaction;
 use crate::txn::{delete, key, put};
 use crate::typed::codec::Codec;
+use crate::{
+    Client, DecodeError, Entry, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision, Snapshot,
+    Swap,
+};
 
 /// Keys with a common prefix, and values of one type; see `Client::json` and [`Client::collection`]. Cheap to clone.
 ///
@@ -230,7 +231,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
             async move {
                 let pair = transaction.stored(&key).await?;
                 let current = || pair.clone().map(|pair| self.decode(pair).map(Entry::into_value)).transpose();
-                let value = change.lock().unwrap_or_else(PoisonError::into_inner)(current()?)?;
+                let value = change.lock()(current()?)?;
                 let old_lease = pair.as_ref().and_then(KeyValue::lease);
                 let lease = self.lease.or(old_lease);
                 // Equal values can have different encodings, as hash maps do, and the reverse, as with skipped fields.
@@ -372,8 +373,4 @@ impl<T> Clone for Collection<T> {
     }
 }
 
-impl<T> fmt::Debug for Collection<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Collection").field("client", &self.client).field("lease", &self.lease).finish_non_exhaustive()
-    }
-}
+debug_fields!(Collection<T> { client, lease });

@@ -1,16 +1,16 @@
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use stentor_proto::debug_fields;
+
 use crate::awaitable::awaitable;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{KeyRange, Namespace, Revision};
+use crate::keyspace::Namespace;
 use crate::kv::ReadPoint;
 use crate::transport::{Core, Purpose, runtime};
-use crate::watch::buffer::OptionalItems;
-use crate::watch::handle::{ProgramRange, Watch};
+use crate::watch::buffer::{Buffer, OptionalItems};
 use crate::watch::lazy_hub::LazyHub;
-use crate::watch::resume::{Spec, Start};
+use crate::watch::resume::{Spec, Start, Watcher};
+use crate::{Error, ErrorKind, KeyRange, Result, Revision, Watch};
 
 /// Watch request; see [`Client::watch`](crate::Client::watch). Await it to start the watch.
 ///
@@ -210,8 +210,13 @@ impl WatchBuilder {
 
     /// Hands the watcher to the hub.
     fn add(&self, spec: Spec) -> Result<Watch> {
-        let seen = ProgramRange { range: self.spec.range.clone(), prefix_len: self.namespace.len() };
-        Ok(Watch::start(self.hub.get()?, spec, seen, self.buffer_bytes, self.optional_items))
+        let buffer = Buffer::new(self.buffer_bytes, self.optional_items);
+        Ok(Watch::start(
+            self.hub.get()?,
+            Watcher::new(spec, buffer),
+            self.spec.range.clone(),
+            self.namespace.prefix_len(),
+        ))
     }
 
     fn unconfirmed(&self) -> Error {
@@ -245,12 +250,4 @@ impl WatchBuilder {
 
 awaitable!(WatchBuilder::start -> Watch);
 
-impl fmt::Debug for WatchBuilder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchBuilder")
-            .field("spec", &self.spec)
-            .field("buffer_bytes", &self.buffer_bytes)
-            .field("ready_timeout", &self.ready_timeout)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(WatchBuilder { spec, buffer_bytes, ready_timeout });

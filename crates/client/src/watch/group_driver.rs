@@ -6,12 +6,12 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::error::{Error, ErrorKind};
 use crate::fault::{Fault, Reaction};
 use crate::keyspace::revision;
 use crate::transport::{Activity, ClientEvent, Connection, Core, Counter};
 use crate::watch::resume::{Counters, Distance, WatcherGroup};
 use crate::watch::stream::Opened;
+use crate::{Error, ErrorKind};
 
 /// A watcher group with its stream.
 pub(super) struct GroupDriver {
@@ -148,7 +148,7 @@ impl GroupDriver {
     /// Handles the end of a stream that the client did not close.
     pub(super) fn broke(&mut self, core: &Core, fault: &Fault, now: Instant) {
         let connection = self.connection().cloned();
-        let mut error = Error::from_fault(fault, false);
+        let mut error = Error::from_fault(fault);
         if let Some(connection) = &connection {
             error = error.at(&connection.endpoint);
             self.avoid = Some(connection.index);

@@ -1,19 +1,21 @@
 //! Starts the hub of a client with its first watch.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use crate::error::{Error, ErrorKind, Result};
+use parking_lot::{Mutex, MutexGuard};
+
 use crate::transport::Core;
-use crate::watch::hub::{Counts, HubHandle};
+use crate::watch::hub::{Command, Counts, HubHandle};
+use crate::{Error, ErrorKind, Result};
 
 /// The hub of a client and its clones, started on demand.
 pub(crate) struct LazyHub {
     core: Arc<Core>,
-    state: Mutex<State>,
+    state: Mutex<HubState>,
     counts: Arc<Mutex<Counts>>,
 }
 
-enum State {
+enum HubState {
     NotStarted,
     Running(HubHandle),
     Closed,
@@ -21,18 +23,18 @@ enum State {
 
 impl LazyHub {
     pub(crate) fn new(core: Arc<Core>) -> LazyHub {
-        LazyHub { core, state: Mutex::new(State::NotStarted), counts: Arc::default() }
+        LazyHub { core, state: Mutex::new(HubState::NotStarted), counts: Arc::default() }
     }
 
     /// Returns the running hub. Starts it for the first watch, and again if it has panicked.
     pub(super) fn get(&self) -> Result<HubHandle> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match &*state {
-            State::Running(hub) if hub.is_running() => Ok(hub.clone()),
-            State::Closed => Err(Error::new(ErrorKind::Closed)),
-            State::NotStarted | State::Running(_) => {
+            HubState::Running(hub) if hub.is_running() => Ok(hub.clone()),
+            HubState::Closed => Err(Error::new(ErrorKind::Closed)),
+            HubState::NotStarted | HubState::Running(_) => {
                 let hub = HubHandle::start(self.core.clone(), self.counts.clone());
-                *state = State::Running(hub.clone());
+                *state = HubState::Running(hub.clone());
                 Ok(hub)
             }
         }
@@ -40,17 +42,13 @@ impl LazyHub {
 
     /// Ends all watches, and refuses new ones.
     pub(crate) fn close(&self) {
-        if let State::Running(hub) = std::mem::replace(&mut *self.state(), State::Closed) {
-            hub.close();
+        if let HubState::Running(hub) = std::mem::replace(&mut *self.state.lock(), HubState::Closed) {
+            hub.send(Command::Close);
         }
     }
 
     /// Returns the current numbers of streams and watches.
     pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 }

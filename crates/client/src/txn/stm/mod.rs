@@ -10,18 +10,16 @@ mod commit;
 mod sets;
 mod transaction;
 
-use std::fmt;
-use std::future::{Future, IntoFuture};
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use futures_core::future::BoxFuture;
+use parking_lot::Mutex;
+use stentor_proto::debug_fields;
 
-use crate::client::Client;
-use crate::error::{Error, ErrorKind, Result};
-use crate::keyspace::{IntoBytes, Revision};
 use crate::txn::stm::commit::{CommitResult, commit};
 use crate::txn::stm::sets::Sets;
+use crate::{Client, Error, ErrorKind, IntoBytes, Result, Revision};
 
 pub use sets::Isolation;
 pub use transaction::Transaction;
@@ -63,8 +61,7 @@ pub struct Stm<'f, T> {
     attempts: u32,
 }
 
-type Run<'f, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'f>>;
-type Body<'f, T> = Box<dyn FnMut(Transaction) -> Run<'f, T> + Send + 'f>;
+type Body<'f, T> = Box<dyn FnMut(Transaction) -> BoxFuture<'f, Result<T>> + Send + 'f>;
 
 /// Default maximum number of runs.
 const ATTEMPTS: u32 = 64;
@@ -152,11 +149,11 @@ impl<T> Stm<'_, T> {
 
     async fn run(self) -> Result<Committed<T>> {
         let Stm { client, body, isolation, prefetch, attempts } = self;
-        let mut body = body.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut body = body.into_inner();
         let mut pauses = client.core().backoff.start();
         let mut sets = Sets::new(isolation);
         for attempt in 1..=attempts {
-            let transaction = Transaction::new(&client, isolation, sets);
+            let transaction = Transaction::new(&client, sets);
             if !prefetch.is_empty() {
                 match transaction.fetch(&prefetch).await {
                     Err(error) if !transaction.is_overtaken() => return Err(error),
@@ -191,12 +188,4 @@ impl<'f, T: Send + 'f> IntoFuture for Stm<'f, T> {
     }
 }
 
-impl<T> fmt::Debug for Stm<'_, T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stm")
-            .field("isolation", &self.isolation)
-            .field("prefetch", &self.prefetch)
-            .field("attempts", &self.attempts)
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Stm<'a, T> { isolation, prefetch, attempts });

@@ -5,11 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use stentor_invariants::bug;
 
-use crate::error::{Error, Result};
-use crate::keyspace::{KeyValue, LeaseId, Revision};
-use crate::txn::compare::{Compare, key};
-use crate::txn::op::{Op, delete, put};
-use crate::txn::outcome::OpResult;
+use crate::txn::{Compare, Op, OpResult, delete, key, put};
+use crate::{Error, KeyValue, LeaseId, Result, Revision};
 
 /// Isolation level of a transaction of [`Client::stm`](crate::Client::stm).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -61,9 +58,9 @@ pub(super) enum Write {
 }
 
 /// Read and write sets of one run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Sets {
-    isolation: Isolation,
+    pub(super) isolation: Isolation,
     pub(super) reads: Pairs,
     pub(super) writes: BTreeMap<Bytes, Write>,
     /// Revision of the first read, and of all reads if the isolation level requires a snapshot.
@@ -84,8 +81,7 @@ enum Guard {
 
 impl Sets {
     pub(super) fn new(isolation: Isolation) -> Sets {
-        let (reads, writes, known) = (Pairs::new(), BTreeMap::new(), Pairs::new());
-        Sets { isolation, reads, writes, first: None, known }
+        Sets { isolation, ..Sets::default() }
     }
 
     /// Creates the sets for a retry that starts with the pairs found by the conflict at `revision`.
@@ -190,10 +186,6 @@ impl Sets {
             (Isolation::Serializable | Isolation::RepeatableReads, None) => None,
         }
     }
-
-    pub(super) fn isolation(&self) -> Isolation {
-        self.isolation
-    }
 }
 
 #[cfg(test)]
@@ -202,7 +194,7 @@ mod tests {
     use stentor_proto::mvccpb;
 
     fn pair(name: &'static str, value: &'static str, created: i64, modified: i64, version: i64) -> Option<KeyValue> {
-        Some(KeyValue::read(mvccpb::KeyValue {
+        Some(crate::keyspace::Namespace::default().pair(mvccpb::KeyValue {
             key: Bytes::from_static(name.as_bytes()),
             value: Bytes::from_static(value.as_bytes()),
             create_revision: created,

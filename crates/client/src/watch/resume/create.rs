@@ -9,9 +9,9 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::time::Instant;
 
-use crate::error::{Error, ErrorKind};
 use crate::keyspace::revision;
 use crate::watch::resume::watcher::WatcherId;
+use crate::{Error, ErrorKind};
 
 /// Create requests that wait for their responses, oldest first.
 #[derive(Debug)]
@@ -55,6 +55,7 @@ impl Creates {
     }
 
     pub(super) fn abandon(&mut self, id: WatcherId) {
+        // The slot stays, since answers are matched by order. Without it, the next watcher would get this answer.
         for slot in &mut self.in_flight {
             if *slot == Some(id) {
                 *slot = None;

@@ -7,16 +7,14 @@ use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use tokio::time::Instant;
 
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind};
-use crate::keyspace::{Revision, revision};
+use crate::keyspace::revision;
 use crate::transport::{Backoff, Pauses, Random, spans};
 use crate::watch::buffer::Buffer;
-use crate::watch::item::Interruption;
 use crate::watch::resume::create::{Creates, Refusal, ping, refusal};
 use crate::watch::resume::progress::{Progress, ProgressOptions};
 use crate::watch::resume::version::ServerVersion;
 use crate::watch::resume::watcher::{Creation, Delivery, Phase, Watcher, WatcherId};
+use crate::{Endpoint, Error, ErrorKind, Interruption, Revision};
 
 /// Action requested by the group.
 #[derive(Debug)]
@@ -211,8 +209,7 @@ impl WatcherGroup {
                     return self.abandon_stream("the server does not answer on this stream", now);
                 }
                 open.creates.sent(None, now);
-                let ping = RequestUnion::CreateRequest(ping(open.cluster));
-                self.actions.push_back(Action::Send(WatchRequest { request_union: Some(ping) }));
+                self.actions.push_back(send(RequestUnion::CreateRequest(ping(open.cluster))));
             }
             StreamState::Open(open) if open.progress.wake_at() <= now => {
                 // A member that merely lags has caught up by now. This one may have another history than the member
@@ -236,6 +233,13 @@ impl WatcherGroup {
         }
     }
 
+    /// Replaces a stream that answers, but can't be trusted. All watchers resume at their cursors.
+    fn replace_stream(&mut self, kind: ErrorKind, why: &str, now: Instant) {
+        self.actions.push_back(Action::Close);
+        self.broke(Error::with(kind, why), now, now);
+    }
+
+    /// Replaces a stream that makes no progress.
     fn abandon_stream(&mut self, why: &str, now: Instant) {
         let last_heard = if let StreamState::Open(open) = &self.stream { open.creates.last_heard } else { now };
         self.counters.silent_streams += 1;
@@ -292,8 +296,7 @@ impl WatcherGroup {
     }
 
     fn send_progress_request(&mut self) {
-        let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        self.actions.push_back(Action::Send(WatchRequest { request_union: Some(request) }));
+        self.actions.push_back(send(RequestUnion::ProgressRequest(WatchProgressRequest {})));
         // The notification is ignored unless the version is known.
         self.request_version();
     }
@@ -348,6 +351,7 @@ impl WatcherGroup {
     /// of the server's last sign of life.
     pub(crate) fn broke(&mut self, error: Error, last_heard: Instant, now: Instant) {
         match &self.stream {
+            // Opening alone doesn't reset the pauses: a member that ends each stream at once would cause a busy loop.
             StreamState::Open(open) if now.duration_since(open.since) >= HEALTHY_AFTER => self.pauses.reset(),
             _ => {}
         }
@@ -356,14 +360,18 @@ impl WatcherGroup {
             return;
         }
         self.counters.breaks += 1;
-        self.read = None;
         self.last_heard = last_heard;
-        let why = Interruption::Broken { error, since: last_heard.into_std() };
-        for watcher in self.watchers.values_mut() {
-            self.counters.torn_revisions += u64::from(watcher.interrupt(&why, last_heard));
-        }
+        self.interrupt_all(&Interruption::Broken { error, since: last_heard.into_std() }, last_heard);
         let pause = self.pauses.after_failure(&mut self.random);
         self.stream = StreamState::Waiting { until: now + pause };
+    }
+
+    fn interrupt_all(&mut self, why: &Interruption, since: Instant) {
+        // A read from before the interruption can't show whether the store was replaced during it.
+        self.read = None;
+        for watcher in self.watchers.values_mut() {
+            self.counters.torn_revisions += u64::from(watcher.interrupt(why, since));
+        }
     }
 
     /// Removes half of the watchers, for another group. Called while there is no stream.
@@ -377,10 +385,7 @@ impl WatcherGroup {
         if !matches!(self.stream, StreamState::Open(_)) || self.watchers.is_empty() {
             return false;
         }
-        self.read = None;
-        for watcher in self.watchers.values_mut() {
-            self.counters.torn_revisions += u64::from(watcher.interrupt(&Interruption::Moved, now));
-        }
+        self.interrupt_all(&Interruption::Moved, now);
         self.stream = StreamState::Opening;
         self.actions.extend([Action::Close, Action::Open]);
         true
@@ -398,6 +403,7 @@ impl WatcherGroup {
         self.read_pauses.reset();
         for id in read.watchers {
             let Some(watcher) = self.watchers.get_mut(&id) else { continue };
+            // The cluster comes first, since revisions of different clusters can't be compared.
             match watcher.check_cluster(cluster).and_then(|()| watcher.store_is_at(current)) {
                 Err(error) => self.end(id, error),
                 Ok(()) if watcher.becomes_distant(current) => self.remove_distant(id),
@@ -443,6 +449,7 @@ impl WatcherGroup {
         let current = revision(header.revision);
         open.cluster = open.cluster.max(cluster);
         open.reached = open.reached.max(current);
+        // First, since a refusal has the id -1 too, and must take its request out of the queue.
         if response.created {
             return self.create_answered(&response, now);
         }
@@ -468,11 +475,12 @@ impl WatcherGroup {
             self.counters.progress_notifications += u64::from(watcher.progress(current));
             return;
         }
+        // Before `receive` moves the cursor, by which the copy is filtered.
         let copy = watcher.for_program(&response);
         match watcher.receive(response.events, response.fragment, &mut self.counters.stale_events) {
             Delivery::Done => copy.into_iter().for_each(|copy| watcher.buffer.response(copy)),
             Delivery::Overflow => self.pause(id, now),
-            Delivery::Invalid(reason) => self.protocol_error(reason, now),
+            Delivery::Invalid(reason) => self.replace_stream(ErrorKind::Protocol, reason, now),
             Delivery::Failed => self.end(id, Error::internal()),
         }
     }
@@ -481,6 +489,7 @@ impl WatcherGroup {
     fn progress_notified(&mut self, current: Revision, cluster: u64, now: Instant) {
         let StreamState::Open(open) = &mut self.stream else { return };
         open.progress.answered(now, &mut self.random);
+        // Old versions let the notification overtake events (etcd issue 15220), which the cursor would then skip.
         let trusted = open.version.is_some_and(ServerVersion::answers_progress_in_order);
         self.counters.untrusted_notifications += u64::from(!trusted);
         // etcd may send a progress notification after the response to a later create request. It doesn't cover that
@@ -508,6 +517,7 @@ impl WatcherGroup {
     fn pause(&mut self, id: WatcherId, now: Instant) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         self.counters.overflows += 1;
+        // `interrupt` overwrites the phase, which has the id that the cancellation needs.
         let phase = watcher.phase;
         watcher.interrupt(&Interruption::SlowConsumer, now);
         if !watcher.buffer.pause() {
@@ -593,6 +603,7 @@ impl WatcherGroup {
 
     /// Starts the next steps: a read for the watchers that need one, and creation of the others.
     fn advance(&mut self, now: Instant) {
+        // The read waits for the stream. Opening can take as long as an outage, in which the store may be replaced.
         if !matches!(self.stream, StreamState::Open(_)) {
             return;
         }
@@ -603,6 +614,8 @@ impl WatcherGroup {
     }
 
     fn start_read(&mut self) {
+        // Watchers that arrive later wait for the next read. They may know of a newer revision than this one returns,
+        // which would look like lost history.
         let mut key = None;
         let mut watchers = Vec::new();
         for (id, watcher) in &mut self.watchers {
@@ -634,8 +647,7 @@ impl WatcherGroup {
             watcher.phase = Phase::Creating;
             watcher.creation = Creation { requests: open.progress.requests(), revision: None };
             open.creates.sent(Some(*id), now);
-            let create = RequestUnion::CreateRequest(create);
-            self.actions.push_back(Action::Send(WatchRequest { request_union: Some(create) }));
+            self.actions.push_back(send(RequestUnion::CreateRequest(create)));
         }
         if let Some(id) = without_cursor {
             // The server would choose the start, and events before that would be lost.
@@ -648,7 +660,7 @@ impl WatcherGroup {
     fn create_answered(&mut self, response: &WatchResponse, now: Instant) {
         let StreamState::Open(open) = &mut self.stream else { return };
         let Some(slot) = open.creates.answered() else {
-            return self.protocol_error("an answer to a create that was never sent", now);
+            return self.replace_stream(ErrorKind::Protocol, "an answer to a create that was never sent", now);
         };
         let refused = response.canceled || response.compact_revision > 0;
         match slot {
@@ -658,14 +670,14 @@ impl WatcherGroup {
             Some(id) => {
                 if open.ids.contains_key(&response.watch_id) {
                     // Events of two watchers with the same id can't be distinguished.
-                    return self.protocol_error("two watchers with the same id", now);
+                    return self.replace_stream(ErrorKind::Protocol, "two watchers with the same id", now);
                 }
                 self.created(id, response, now);
             }
         }
+        // See `NO_WATCHER`. The refusal was handled first, so that the next stream doesn't repeat it.
         if response.canceled && response.watch_id != NO_WATCHER && !self.watchers.is_empty() {
-            self.actions.push_back(Action::Close);
-            return self.broke(Error::with(ErrorKind::Unavailable, "the server may have silenced a watcher"), now, now);
+            return self.replace_stream(ErrorKind::Unavailable, "the server may have silenced a watcher", now);
         }
         self.send_creates(now);
     }
@@ -689,15 +701,12 @@ impl WatcherGroup {
             self.end(id, error);
         }
     }
-
-    /// Replaces the stream because the server has violated the protocol. All watchers resume at their cursors.
-    fn protocol_error(&mut self, reason: &str, now: Instant) {
-        self.actions.push_back(Action::Close);
-        self.broke(Error::with(ErrorKind::Protocol, reason), now, now);
-    }
 }
 
 fn cancel(watch_id: i64) -> Action {
-    let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
-    Action::Send(WatchRequest { request_union: Some(cancel) })
+    send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+}
+
+fn send(request: RequestUnion) -> Action {
+    Action::Send(WatchRequest { request_union: Some(request) })
 }

@@ -1,6 +1,8 @@
 //! Random runs of a group against a model of the servers. Each watcher must receive the store's history from its start
 //! on, or end with a justified error. The runs measure their coverage.
 
+mod model;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -9,17 +11,16 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use tokio::time::Instant;
 
+use self::model::{DENIED, Store, Stream};
 use super::*;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, ErrorKind};
 use crate::keyspace::{KeyRange, Revision};
 use crate::transport::{Backoff, Random};
 use crate::watch::buffer::{Buffer, OptionalItems};
-use crate::watch::item::{WatchEvent, WatchItem};
 use crate::watch::resume::group::Counters;
-use crate::watch::resume::model;
-use crate::watch::resume::model::{DENIED, Store, Stream};
 use crate::watch::resume::progress::ProgressOptions;
+use crate::watch::{WatchEvent, WatchItem};
 
 /// Situations reached by the runs, with counts.
 #[derive(Debug, Default)]
