@@ -240,7 +240,7 @@ kill $!
 printf '\0\0\0\0\4\12\2\10\1' >message
 while sleep 0.5; do
     curl -s --http2-prior-knowledge -H content-type:application/grpc --data-binary @message \
-        127.0.0.5:2380/stentor.peer.v1.Peer/Progress || true
+        127.0.0.5:2380/stentor.peer.v1.Peer/Call || true
 done >/dev/null &
 fires StentorPeerMessagesRejected "$(on 5)"
 kill $!

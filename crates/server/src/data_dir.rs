@@ -355,6 +355,7 @@ mod tests {
     use stentor_proto::Revision;
     use stentor_proto::etcdserverpb::PutRequest;
     use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
+    use stentor_proto::storagepb::log_entry::Op;
     use stentor_proto::storagepb::{MemberRecord, Restore};
 
     use super::*;
@@ -370,7 +371,7 @@ mod tests {
     /// Creates a snapshot of a single pair, without its hash.
     fn snapshot() -> Vec<u8> {
         let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), StoreOptions::default()).unwrap();
-        store.put(PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() }).unwrap();
+        store.execute(Op::Put(PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() })).unwrap();
         let mut reader = store.snapshot("test").unwrap();
         let mut bytes = Vec::new();
         while let Some(chunk) = reader.next_chunk(1 << 20).unwrap() {

@@ -12,9 +12,10 @@
 //! use stentor_etcd_snapshot::{EtcdSnapshot, export};
 //! use stentor_mvcc::engine::memory;
 //! use stentor_proto::etcdserverpb::PutRequest;
+//! use stentor_proto::storagepb::log_entry::Op;
 //! use stentor_state::Store;
 //! # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
-//! store.put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() })?;
+//! store.execute(Op::Put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() }))?;
 //! let mut snapshot = store.snapshot("example 1.0")?;
 //! # let mut bytes = Vec::new();
 //! # while let Some(chunk) = snapshot.next_chunk(32 << 10)? {

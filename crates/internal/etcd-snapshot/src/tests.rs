@@ -191,7 +191,7 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
 #[test]
 fn a_raised_revision_survives() {
     let store = new_store();
-    store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+    store.execute(Op::Put(PutRequest { key: "k".into(), ..Default::default() })).unwrap();
     for mark_compacted in [false, true] {
         let options = RestoreOptions { bump_revision: 1000, mark_compacted, ..Default::default() };
         let raised = load(&save(&store), &options);

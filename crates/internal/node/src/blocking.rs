@@ -12,6 +12,7 @@ use std::task::Poll;
 use std::thread::{self, JoinHandle, Thread};
 use std::time::Duration;
 
+use scopeguard::defer;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Maximum time a disk write may delay other tasks.
@@ -23,13 +24,13 @@ pub(crate) struct BlockingMonitor(Option<Arc<MonitorThread>>);
 
 #[derive(Debug)]
 struct MonitorThread {
-    shared: Arc<Shared>,
+    activity: Arc<Activity>,
     thread: Thread,
     handle: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct Activity {
     begun: AtomicU64,
     ended: AtomicU64,
     /// True while the thread waits to be woken.
@@ -48,11 +49,11 @@ impl BlockingMonitor {
         if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {
             return Ok(BlockingMonitor::default());
         }
-        let shared = Arc::<Shared>::default();
-        let watching = shared.clone();
+        let activity = Arc::<Activity>::default();
+        let watching = activity.clone();
         let thread = thread::Builder::new().name("block-monitor".into()).spawn(move || watching.watch(&runtime))?;
         Ok(BlockingMonitor(Some(Arc::new(MonitorThread {
-            shared,
+            activity,
             thread: thread.thread().clone(),
             handle: Some(thread),
         }))))
@@ -61,11 +62,12 @@ impl BlockingMonitor {
     /// Runs work that may block on a disk.
     pub(crate) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let Some(monitor) = &self.0 else { return work() };
-        monitor.shared.begun.fetch_add(1, Ordering::SeqCst);
-        if monitor.shared.sleeps.load(Ordering::SeqCst) {
+        monitor.activity.begun.fetch_add(1, Ordering::SeqCst);
+        if monitor.activity.sleeps.load(Ordering::SeqCst) {
             monitor.thread.unpark();
         }
-        let _ended = Ended(&monitor.shared);
+        // The end counts even after a panic.
+        defer! { monitor.activity.ended.fetch_add(1, Ordering::SeqCst); }
         work()
     }
 
@@ -91,25 +93,16 @@ pub(crate) async fn yield_to_ready_tasks() {
     .await;
 }
 
-/// Counts the end of blocking work, even if it panics.
-struct Ended<'a>(&'a Shared);
-
-impl Drop for Ended<'_> {
-    fn drop(&mut self) {
-        self.0.ended.fetch_add(1, Ordering::SeqCst);
-    }
-}
-
 impl Drop for MonitorThread {
     fn drop(&mut self) {
-        self.shared.stops.store(true, Ordering::SeqCst);
+        self.activity.stops.store(true, Ordering::SeqCst);
         self.thread.unpark();
         // This takes at most one interval.
         self.handle.take().map(JoinHandle::join);
     }
 }
 
-impl Shared {
+impl Activity {
     fn watch(&self, runtime: &Handle) {
         let mut seen = 0;
         while !self.stops.load(Ordering::SeqCst) {

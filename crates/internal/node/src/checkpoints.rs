@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prometheus_client::metrics::histogram::Histogram;
-use stentor_state::Store;
+use stentor_mvcc::Error;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::node::Local;
-use crate::replication::{Backend, Progress};
+use crate::replication::Backend;
 use crate::storage::Received;
 
 /// Interval at which to check whether a new checkpoint of the key index is worthwhile.
@@ -30,112 +29,82 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after an error: a full disk won't free space by itself within moments.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// When to flush the store, and whether to save its key index.
-pub(crate) struct Schedule {
-    /// Number of applied entries after which the store is flushed.
-    flush_after: u64,
-    /// Minimum time between two flushes.
-    pause: Duration,
-    saves_index: bool,
-    /// Syncs the engine's own log instead of flushing, since there is no other on this machine.
-    syncs: bool,
-}
-
-impl Schedule {
-    pub(crate) fn new(local: &Local) -> Schedule {
-        let settings = &local.settings;
-        if settings.is_in_memory {
-            // A flush is cheap here, and frees log entries of a megabyte each. No restart will read the index.
-            return Schedule { flush_after: 1, pause: PAUSE_IN_MEMORY, saves_index: false, syncs: false };
-        }
-        let flush_after = settings.snapshot_count;
-        let pause = PAUSE_PER_ENTRY.saturating_mul(u32::try_from(flush_after).unwrap_or(u32::MAX));
-        Schedule { flush_after, pause: pause.min(CHECK_INTERVAL), saves_index: true, syncs: local.is_on_journal() }
-    }
-}
-
-/// The task that flushes the store and writes checkpoints of the key index.
-pub(crate) struct Checkpoints {
-    pub(crate) store: Arc<Store>,
-    pub(crate) received: Arc<dyn Received>,
-    pub(crate) progress: Arc<Progress>,
-    pub(crate) backend: Arc<dyn Backend>,
-    pub(crate) schedule: Schedule,
-    /// Durations of flushes in seconds.
-    pub(crate) flush_seconds: Histogram,
-}
-
-impl Checkpoints {
-    /// Runs until stopped, concurrently with reads and writes.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut ticks = interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut syncs = interval(SYNC_INTERVAL);
-        syncs.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut next_flush = Instant::now();
-        loop {
-            let written = tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                due = self.flush_due(next_flush), if !self.schedule.syncs => match due.and_then(|()| self.flush()) {
-                    Ok(()) => {
-                        debug!(index = self.store.view().applied().index, "flushed the store");
-                        next_flush = Instant::now() + self.schedule.pause;
-                        self.backend.flushed();
-                        Ok(())
-                    }
-                    failed => failed,
-                },
-                _ = syncs.tick(), if self.schedule.syncs => self.store.engine().sync().map_err(Into::into),
-                _ = ticks.tick() => {
-                    self.received.tidy();
-                    self.checkpoint_index()
-                }
-            };
-            if let Err(error) = written {
-                // The failure only makes the next start slower.
-                warn!(%error, "can't flush the store: retrying. Until this succeeds, a restart takes longer");
-                if stop.run_until_cancelled(sleep(RETRY_DELAY)).await.is_none() {
-                    return;
-                }
-            }
-        }
-    }
-
-    /// Waits until the log requests a flush, or enough entries were applied.
-    async fn flush_due(&self, not_before: Instant) -> Result<(), stentor_mvcc::Error> {
-        tokio::select! {
+/// Flushes the store and saves its key index until stopped, concurrently with reads and writes.
+pub(crate) async fn run(
+    local: Arc<Local>,
+    backend: Arc<dyn Backend>,
+    received: Arc<dyn Received>,
+    stop: CancellationToken,
+) {
+    let Local { store, settings, .. } = &*local;
+    let (flush_after, pause) = if settings.is_in_memory {
+        // A flush is cheap here, and frees log entries of a megabyte each.
+        (1, PAUSE_IN_MEMORY)
+    } else {
+        let pause = PAUSE_PER_ENTRY.saturating_mul(u32::try_from(settings.snapshot_count).unwrap_or(u32::MAX));
+        (settings.snapshot_count, pause.min(CHECK_INTERVAL))
+    };
+    // A cache syncs the engine's own log instead of flushing, since there is no other on this machine.
+    let is_cache = local.is_on_journal() && !settings.is_in_memory;
+    let mut ticks = interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut syncs = interval(SYNC_INTERVAL);
+    syncs.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut next_flush = Instant::now();
+    loop {
+        let written = tokio::select! {
             biased;
-            () = self.progress.flush_requested() => Ok(()),
-            applied = self.enough_applied(not_before) => applied,
+            () = stop.cancelled() => return,
+            flushed = flush_when_due(&local, next_flush, flush_after), if !is_cache => flushed.inspect(|()| {
+                next_flush = Instant::now() + pause;
+                backend.flushed();
+            }),
+            _ = syncs.tick(), if is_cache => store.engine().sync().map_err(Into::into),
+            _ = ticks.tick() => {
+                received.tidy();
+                checkpoint_index(&local)
+            }
+        };
+        if let Err(error) = written {
+            // The failure only makes the next start slower.
+            warn!(%error, "can't flush the store: retrying. Until this succeeds, a restart takes longer");
+            stop.run_until_cancelled(sleep(RETRY_DELAY)).await;
         }
     }
+}
 
-    /// Waits until `not_before`, and then until at least `flush_after` applied entries are not on disk yet.
-    async fn enough_applied(&self, not_before: Instant) -> Result<(), stentor_mvcc::Error> {
+/// Flushes the store when the log requests that, or after `not_before` once so many applied `entries` are not on disk.
+/// Cancel safe.
+async fn flush_when_due(local: &Local, not_before: Instant, entries: u64) -> Result<(), Error> {
+    let Local { store, progress, metrics, .. } = local;
+    let enough_applied = async {
         sleep_until(not_before).await;
         loop {
             // The engine also flushes by itself when its memory is full.
-            let due = self.store.persisted_position()?.index.saturating_add(self.schedule.flush_after);
-            if self.store.view().applied().index >= due {
-                return Ok(());
+            let due = store.persisted_position()?.index.saturating_add(entries);
+            if store.view().applied().index >= due {
+                return Ok::<_, Error>(());
             }
-            self.progress.flush_due(due).await;
+            progress.flush_due(due).await;
         }
+    };
+    tokio::select! {
+        biased;
+        () = progress.flush_requested() => {}
+        applied = enough_applied => applied?,
     }
+    let start = Instant::now();
+    store.flush()?;
+    metrics.disk.snap_fsync_duration.observe(start.elapsed().as_secs_f64());
+    debug!(index = store.view().applied().index, "flushed the store");
+    Ok(())
+}
 
-    fn flush(&self) -> Result<(), stentor_mvcc::Error> {
-        let start = Instant::now();
-        self.store.flush()?;
-        self.flush_seconds.observe(start.elapsed().as_secs_f64());
-        Ok(())
+fn checkpoint_index(Local { store, settings, .. }: &Local) -> Result<(), Error> {
+    // No restart will read the index of a store in memory.
+    if !settings.is_in_memory && store.wants_index_checkpoint() {
+        store.checkpoint_index()?;
+        debug!(revision = store.view().revision().get(), "saved the key index");
     }
-
-    fn checkpoint_index(&self) -> Result<(), stentor_mvcc::Error> {
-        if self.schedule.saves_index && self.store.wants_index_checkpoint() {
-            self.store.checkpoint_index()?;
-            debug!(revision = self.store.view().revision().get(), "saved the key index");
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -18,6 +18,19 @@ const UNSET: i64 = i64::MIN;
 /// Limit of the times that are accepted from others, so that sums can't overflow.
 const MAX_MS: u64 = 1 << 60;
 
+/// Whether the system clocks of the voters confirm the cluster time.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Trust {
+    Confirmed,
+    Doubtful,
+}
+
+impl Trust {
+    pub(crate) fn doubtful_if(condition: bool) -> Trust {
+        if condition { Trust::Doubtful } else { Trust::Confirmed }
+    }
+}
+
 /// A member's clock for the cluster time.
 pub(crate) struct Clock {
     system_unix_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
@@ -63,9 +76,9 @@ impl Clock {
         Some(self.origin.load(Ordering::Relaxed)).filter(|origin| *origin != UNSET)
     }
 
-    pub(crate) fn set(&self, origin: i64, is_doubtful: bool) {
+    pub(crate) fn set(&self, origin: i64, trust: Trust) {
         self.origin.store(origin, Ordering::Relaxed);
-        self.is_doubtful.store(is_doubtful, Ordering::Relaxed);
+        self.is_doubtful.store(trust == Trust::Doubtful, Ordering::Relaxed);
         self.was_set.cancel();
     }
 

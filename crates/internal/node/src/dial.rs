@@ -1,12 +1,11 @@
 //! Connections to other members, over the real network or a simulated one.
 
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use hyper_util::rt::TokioIo;
 use stentor_transport::Url;
@@ -15,8 +14,8 @@ use stentor_transport::tls::PeerConnector;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::sleep;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
 
 /// Maximum time to connect to a member. The kernel would keep trying for minutes.
 const CONNECT_TIME: Duration = Duration::from_secs(2);
@@ -54,7 +53,7 @@ impl Target {
 }
 
 /// Future that resolves to a connection to another member.
-pub type DialFuture = Pin<Box<dyn Future<Output = io::Result<Box<dyn PeerIo>>> + Send>>;
+pub type DialFuture = BoxFuture<'static, io::Result<Box<dyn PeerIo>>>;
 
 /// Connects to other members.
 #[derive(Clone)]
@@ -134,7 +133,7 @@ impl Dialer {
     }
 
     fn channel_with_keepalive(&self, url: &str, keepalive: Duration) -> Result<Channel, Status> {
-        let bad = |why: String| Status::new(Code::InvalidArgument, format!("the peer URL {url} {why}"));
+        let bad = |why: String| Status::invalid_argument(format!("the peer URL {url} {why}"));
         let url = Url::parse(url).map_err(|error| bad(error.to_string()))?;
         let target = Target::of(&url);
         // The dialer adds TLS if the URL requires it.

@@ -1,7 +1,6 @@
 //! Environment of the server apart from its network and engine: time, randomness, connections to other members, and the
 //! runtime for background work. Simulations provide their own.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -20,6 +20,7 @@ use self::judge::{Loss, Verdict};
 pub(crate) use self::poll::{Poll, Tally, ids};
 use crate::metrics::CorruptionMetrics;
 use crate::proposals::Halt;
+use crate::wait::{until, until_found};
 
 /// A defect in this member's data. A restart doesn't help: the member must [`rejoin`](crate::rejoin) its cluster
 /// without this data.
@@ -150,13 +151,7 @@ impl Integrity {
 
     /// Waits until the data is disputed. Cancel safe.
     pub fn disputed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut judge = self.judge.subscribe();
-        async move {
-            if judge.wait_for(Judge::is_disputed).await.is_err() {
-                // The member has ended, which callers learn in other ways.
-                std::future::pending::<()>().await;
-            }
-        }
+        until(self.judge.subscribe(), Judge::is_disputed)
     }
 
     /// Reports damage. From now on, the member gives no data to clients or other members, and is not ready. A leader
@@ -165,13 +160,6 @@ impl Integrity {
     /// The first report is kept as the cause. This doesn't block, and may be called from any thread.
     pub fn report(&self, damage: Damage) {
         self.weigh(Evidence::Damage(damage));
-    }
-
-    /// Reports a failure if damage has caused it.
-    pub(crate) fn report_halt(&self, halt: &Halt) {
-        if let Some(damage) = halt.damage() {
-            self.report(damage);
-        }
     }
 
     /// Refuses to use damaged data.
@@ -189,16 +177,7 @@ impl Integrity {
 
     /// Waits until damage is reported. Cancel safe.
     pub fn damaged(&self) -> impl Future<Output = Damage> + Send + use<> {
-        let mut judge = self.judge.subscribe();
-        async move {
-            let reported =
-                judge.wait_for(|judge| judge.damage().is_some()).await.ok().and_then(|judge| judge.damage().cloned());
-            match reported {
-                Some(damage) => damage,
-                // The member has ended, which callers learn in other ways.
-                None => std::future::pending().await,
-            }
-        }
+        until_found(self.judge.subscribe(), |judge| judge.damage().cloned())
     }
 }
 

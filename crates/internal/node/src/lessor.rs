@@ -8,6 +8,7 @@ mod checkpoints;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,16 +16,16 @@ use parking_lot::Mutex;
 use stentor_invariants::bug;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
-use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+use stentor_proto::storagepb::log_entry::Op;
 use stentor_state::{AlarmKind, Store, View};
 use tokio::sync::{Notify, RwLock, watch};
-use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::effects::{Effect, Subscriber};
 use crate::metrics::Metrics;
 use crate::proposals::{ProposeError, Proposer};
+use crate::wait::until_instant;
 
 /// Maximum number of leases revoked at once, so that a burst of expiries leaves room for other writes.
 const MAX_EXPIRING: usize = 512;
@@ -88,6 +89,17 @@ impl Deadlines {
         }
     }
 
+    /// Adds the leases of a view that have no deadline yet. The time that they have left counts from `start`.
+    fn add_unknown(&mut self, view: &View, start: Instant) {
+        for (id, lease) in view.leases().iter() {
+            if !self.by_id.contains_key(&id.get()) {
+                let stored = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
+                self.set(id.get(), lease.ttl_seconds, stored, start + stored);
+            }
+        }
+        self.inherited.extend(view.leases().inherited().map(|id| id.get()));
+    }
+
     fn is_expired(&self, id: i64, now: Instant) -> bool {
         self.by_id.get(&id).is_some_and(|lease| lease.expired || lease.deadline <= now && !self.inherited.contains(&id))
     }
@@ -96,6 +108,7 @@ impl Deadlines {
         match self.by_id.get(&id) {
             None if self.term.is_none() => Renewal::NotLeader,
             None => Renewal::Gone,
+            // Its revocation may be in the log already, so a renewal would promise time that the lease doesn't get.
             Some(_) if self.is_expired(id, now) => Renewal::Expired,
             Some(lease) => {
                 let (ttl_seconds, stored) = (lease.ttl_seconds, lease.stored);
@@ -108,11 +121,10 @@ impl Deadlines {
     /// Returns up to `most` expired leases. Each lease is returned only once.
     fn expire(&mut self, now: Instant, most: usize) -> Vec<i64> {
         let mut expired = Vec::new();
-        while expired.len() < most {
-            let Some(&Reverse((at, id))) = self.queue.peek() else { break };
-            if at > now {
-                break;
-            }
+        while expired.len() < most
+            && let Some(&Reverse((at, id))) = self.queue.peek()
+            && at <= now
+        {
             self.queue.pop();
             if let Some(lease) = self.by_id.get_mut(&id)
                 && lease.deadline == at
@@ -143,7 +155,7 @@ impl Deadlines {
 
     /// Lets all inherited leases expire after their full TTL.
     fn detach(&mut self, now: Instant) {
-        for id in std::mem::take(&mut self.inherited) {
+        for id in mem::take(&mut self.inherited) {
             if let Some(ttl_seconds) = self.by_id.get(&id).map(|lease| lease.ttl_seconds) {
                 self.set(id, ttl_seconds, seconds(ttl_seconds), now + seconds(ttl_seconds));
             }
@@ -178,8 +190,8 @@ pub(crate) struct Lessor {
     deadlines: Mutex<Deadlines>,
     /// Notified when the earliest deadline changes, to wake the task that revokes leases.
     changed: Notify,
-    /// Incremented when leases end, to wake the callers that wait for it.
-    ended: watch::Sender<u64>,
+    /// Notified when leases end, to wake the callers that wait for it.
+    ended: watch::Sender<()>,
     /// Keeps checkpoints and resets in order in the log. Held for writing while leases are checkpointed, and for
     /// reading while a checkpoint is reset.
     checkpoints: RwLock<()>,
@@ -192,7 +204,7 @@ impl Lessor {
         Lessor {
             deadlines: Mutex::default(),
             changed: Notify::new(),
-            ended: watch::Sender::new(0),
+            ended: watch::Sender::default(),
             checkpoints: RwLock::default(),
             metrics,
         }
@@ -206,26 +218,22 @@ impl Lessor {
         // Deadlines of an earlier term are obsolete: other leaders may have renewed the leases since.
         *deadlines = Deadlines { term: Some(term), ..Deadlines::default() };
         // The view is taken under the lock, so leases granted or revoked after it are reported after this call.
-        let (view, now) = (view(), Instant::now());
-        for (id, lease) in view.leases().iter() {
-            let stored = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
-            deadlines.set(id.get(), lease.ttl_seconds, stored, now + stored + grace);
-        }
-        deadlines.inherited.extend(view.leases().inherited().map(|id| id.get()));
+        let view = view();
+        deadlines.add_unknown(&view, Instant::now() + grace);
         deadlines.earlier_fence = fence_of(&view);
         drop(deadlines);
         self.changed.notify_one();
         // Callers that wait for a lease to end may find it renewed.
-        self.ended.send_modify(|n| *n += 1);
+        self.ended.send_replace(());
     }
 
     /// Stops expiring leases, because another member is the leader now.
     pub(crate) fn demote(&self) {
-        let was = std::mem::take(&mut *self.deadlines.lock());
+        let was = mem::take(&mut *self.deadlines.lock());
         if was.term.is_some() {
             self.changed.notify_one();
             // Callers that wait for a lease to end must ask the new leader.
-            self.ended.send_modify(|n| *n += 1);
+            self.ended.send_replace(());
         }
     }
 
@@ -251,19 +259,11 @@ impl Lessor {
 
     /// Records that the leases of another cluster may have been imported. Known leases keep their deadlines.
     fn imported(&self, view: &View) {
-        let (mut deadlines, now) = (self.deadlines.lock(), Instant::now());
-        if deadlines.term.is_none() {
-            return;
+        let mut deadlines = self.deadlines.lock();
+        if deadlines.term.is_some() {
+            deadlines.add_unknown(view, Instant::now() + IMPORT_GRACE);
+            self.changed.notify_one();
         }
-        for (id, lease) in view.leases().iter() {
-            if !deadlines.by_id.contains_key(&id.get()) {
-                let stored = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
-                deadlines.set(id.get(), lease.ttl_seconds, stored, now + stored + IMPORT_GRACE);
-            }
-        }
-        deadlines.inherited.extend(view.leases().inherited().map(|id| id.get()));
-        drop(deadlines);
-        self.changed.notify_one();
     }
 
     /// Records that a lease was revoked.
@@ -272,11 +272,11 @@ impl Lessor {
         deadlines.by_id.remove(&id);
         deadlines.inherited.remove(&id);
         drop(deadlines);
-        self.ended.send_modify(|n| *n += 1);
+        self.ended.send_replace(());
     }
 
     /// Returns a receiver that is notified whenever a lease ends.
-    pub(crate) fn ended(&self) -> watch::Receiver<u64> {
+    pub(crate) fn ended(&self) -> watch::Receiver<()> {
         self.ended.subscribe()
     }
 
@@ -296,6 +296,7 @@ impl Lessor {
                     Renewal::Renewed(ttl_seconds) => ttls.push(ttl_seconds),
                     Renewal::Gone => ttls.push(0),
                     Renewal::NotLeader => return Err(EtcdError::NotLeader),
+                    // Not reported as gone yet: its keys still exist, and a new leader would extend it.
                     Renewal::Expired => self.wait_while_expired(*id).await,
                 }
             }
@@ -348,21 +349,14 @@ impl Lessor {
     }
 
     /// Revokes leases when they expire, until stopped.
-    pub(crate) async fn run(self: Arc<Self>, proposer: Proposer, stop: CancellationToken) {
-        let mut outage = Outage::default();
+    pub(crate) async fn run(self: Arc<Self>, proposer: Proposer) {
+        let mut is_failing = false;
         loop {
             let next = self.deadlines.lock().next();
-            let due = async {
-                match next {
-                    Some(at) => sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
                 () = self.changed.notified() => continue,
-                () = due => {}
+                () = until_instant(next) => {}
             }
             let (term, expired) = {
                 let mut deadlines = self.deadlines.lock();
@@ -380,32 +374,21 @@ impl Lessor {
             let failed: Vec<_> = futures::future::join_all(ends).await.into_iter().filter_map(Result::err).collect();
             // Leases that could not be revoked are due again and are counted later.
             self.metrics.server.lease_expired.inc_by(due.saturating_sub(failed.len()) as u64);
-            match (outage.changed_by(due, failed.len()), failed.first()) {
-                (Some(Change::Begun), Some(error)) => {
+            if let Some(error) = failed.first() {
+                if !mem::replace(&mut is_failing, true) {
                     warn!(leases = failed.len(), %error, "can't revoke expired leases: retrying");
                 }
-                (Some(Change::Over), _) => info!("revoking expired leases works again"),
-                _ => {}
-            }
-            if !failed.is_empty() {
-                tokio::select! {
-                    () = stop.cancelled() => return,
-                    () = sleep(RETRY) => {}
-                }
+                sleep(RETRY).await;
+            } else if due > 0 && mem::take(&mut is_failing) {
+                info!("revoking expired leases works again");
             }
         }
     }
 
     /// Revokes one lease. If this fails, the lease becomes due again.
     async fn end(&self, id: i64, term: u64, proposer: &Proposer) -> Result<(), ProposeError> {
-        let entry = LogEntry {
-            // A new leader extends the lease, so the revocation must not be applied in a later term.
-            only_in_term: term,
-            by_member: true,
-            op: Some(Op::LeaseRevoke(LeaseRevokeRequest { id })),
-            ..LogEntry::default()
-        };
-        match proposer.propose(entry).await {
+        // A new leader extends the lease, so the revocation must not be applied in a later term.
+        match proposer.propose(term, Op::LeaseRevoke(LeaseRevokeRequest { id })).await {
             Ok(_) => Ok(()),
             // The lease was revoked by another caller.
             Err(ProposeError::Etcd(EtcdError::LeaseNotFound)) => {
@@ -442,36 +425,12 @@ impl Subscriber for Lessor {
     }
 }
 
-/// Tracks whether revoking leases fails. In that case they are retried twice a second, and only the beginning and the
-/// end are logged.
-#[derive(Debug, Default)]
-struct Outage {
-    lasts: bool,
-}
-
-/// Beginning or end of an [`Outage`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Change {
-    Begun,
-    Over,
-}
-
-impl Outage {
-    /// Updates the state after `proposed` attempts, of which `failed` failed.
-    fn changed_by(&mut self, proposed: usize, failed: usize) -> Option<Change> {
-        if proposed == 0 || self.lasts == (failed > 0) {
-            return None;
-        }
-        self.lasts = failed > 0;
-        Some(if self.lasts { Change::Begun } else { Change::Over })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_mvcc::{LogPosition, Options};
     use stentor_proto::etcdserverpb::LeaseGrantRequest;
+    use stentor_proto::storagepb::LogEntry;
     use stentor_state::Store;
 
     use super::*;
@@ -564,21 +523,6 @@ mod tests {
             "it was granted while another was the leader, and is not in the store"
         );
         assert_eq!(lessor.remaining(4), Ok(Some(grace * 2)), "a new leader grants the full TTL again");
-    }
-
-    #[test]
-    fn outages_are_logged_at_their_beginning_and_end() {
-        let mut outage = Outage::default();
-        assert_eq!(outage.changed_by(5, 0), None);
-        assert_eq!(outage.changed_by(5, 2), Some(Change::Begun));
-        for _ in 0..100 {
-            assert_eq!(outage.changed_by(2, 2), None);
-            assert_eq!(outage.changed_by(2, 1), None, "one got through");
-            assert_eq!(outage.changed_by(0, 0), None, "nothing was tried");
-        }
-        assert_eq!(outage.changed_by(1, 0), Some(Change::Over));
-        assert_eq!(outage.changed_by(1, 0), None);
-        assert_eq!(outage.changed_by(1, 1), Some(Change::Begun));
     }
 
     #[tokio::test(start_paused = true)]

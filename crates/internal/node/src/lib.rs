@@ -49,6 +49,7 @@ mod peer_service;
 mod scrub;
 mod start;
 mod status;
+mod wait;
 
 /// Members whose log is a journal in a database. See docs/design/journal.md.
 ///

@@ -16,9 +16,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::Registry;
-use stentor_metrics::{Durations, Scope};
-use stentor_raft::Follower;
+use prometheus_client::registry::{Metric, Registry};
+use stentor_metrics::Durations;
+use stentor_proto::peerpb::FollowerProgress;
 use stentor_state::{Alarm, AlarmKind};
 
 use crate::backpressure::Backlog;
@@ -86,7 +86,10 @@ impl Metrics {
             history: HistoryMetrics::new(registry),
             slowed_seconds: slowed_seconds(registry),
             journal: JournalMetrics::new(registry),
-            clock_offset_seconds: clock_offset(registry),
+            clock_offset_seconds: registry.add(
+                "stentor_clock_offset_seconds",
+                "Time by which the system clock is ahead of the cluster time; negative if it is behind",
+            ),
         }))
     }
 
@@ -100,22 +103,39 @@ impl Metrics {
         self.network.set_members(1, [(2, true)].into_iter());
         self.network.answered(2, Duration::ZERO);
         self.network.rejected("example");
-        self.followers.set(0, &[Follower { id: 2, matched: 0, recent: true, needs_snapshot: false }]);
+        self.followers.set(0, &[FollowerProgress { id: 2, matched: 0, recent: true }]);
         self.requests.answered(RequestKind::Put, true, Duration::ZERO);
         self.requests.applied(RequestKind::Put, true, Duration::ZERO);
     }
 }
 
+/// Registers metrics as they are created, so that none can be forgotten.
+trait Register {
+    /// Registers a metric, and returns it.
+    fn add_with<M: Metric + Clone>(&mut self, metric: M, name: &str, help: &str) -> M;
+
+    /// Registers a new counter, gauge or family, and returns it.
+    fn add<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
+        self.add_with(M::default(), name, help)
+    }
+}
+
+impl Register for Registry {
+    fn add_with<M: Metric + Clone>(&mut self, metric: M, name: &str, help: &str) -> M {
+        self.register(name, help, metric.clone());
+        metric
+    }
+}
+
 fn slowed_seconds(registry: &mut Registry) -> [Counter<f64>; 3] {
-    let family = Family::<_, Counter<f64>>::default();
     let help = "Time for which writes were limited, because watchers, compaction or another member fell behind";
-    registry.register("stentor_backpressure_seconds", help, family.clone());
+    let family: Family<_, _> = registry.add("stentor_backpressure_seconds", help);
     Backlog::LABELS.map(|reason| family.get_or_create_owned(&[("reason", reason)]))
 }
 
 /// Metrics of the member: `etcd_server_`, and some of `stentor_`. Fields are named like the metrics, without prefix and
 /// `_total`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 #[allow(missing_docs)]
 pub struct ServerMetrics {
     pub has_leader: Gauge,
@@ -199,18 +219,6 @@ pub struct LeaseMetrics {
     pub ttl: Histogram,
 }
 
-impl Default for LeaseMetrics {
-    fn default() -> LeaseMetrics {
-        LeaseMetrics {
-            granted: Counter::default(),
-            revoked: Counter::default(),
-            renewed: Counter::default(),
-            // The buckets range from one second to three months, as in etcd.
-            ttl: Histogram::new(exponential_buckets(1.0, 2.0, 24)),
-        }
-    }
-}
-
 /// Logins with a password.
 #[derive(Clone, Debug, Default)]
 pub struct LoginMetrics {
@@ -239,250 +247,195 @@ pub struct NetworkMetrics {
     pub rejected_peer_messages: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
-impl Default for NetworkMetrics {
-    fn default() -> NetworkMetrics {
-        NetworkMetrics {
-            peer_sent_bytes: Family::default(),
-            peer_received_bytes: Family::default(),
-            peer_sent_failures: Family::default(),
-            known_peers: Family::default(),
-            active_peers: Family::default(),
-            rejected_peer_messages: Family::default(),
-            // The buckets start at 0.1 ms and double, as in etcd.
-            peer_round_trip_time: Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.0001, 2.0, 16))),
-        }
+fn server(registry: &mut Registry) -> ServerMetrics {
+    ServerMetrics {
+        has_leader: registry.add("etcd_server_has_leader", "Whether this member knows a leader: 1 or 0"),
+        is_leader: registry.add("etcd_server_is_leader", "Whether this member is the leader: 1 or 0"),
+        is_learner: registry.add("etcd_server_is_learner", "Whether this member is a learner: 1 or 0"),
+        leader_changes_seen: registry
+            .add("etcd_server_leader_changes_seen", "Number of leader changes seen by this member"),
+        proposals_committed: registry
+            .add("etcd_server_proposals_committed_total", "Index of the last committed proposal"),
+        proposals_applied: registry.add("etcd_server_proposals_applied_total", "Index of the last applied proposal"),
+        proposals_pending: registry.add("etcd_server_proposals_pending", "Number of proposals waiting to be committed"),
+        proposals_failed: registry.add("etcd_server_proposals_failed", "Number of failed proposals"),
+        slow_apply: registry.add(
+            "etcd_server_slow_apply",
+            "Number of requests that took longer to apply than --warning-apply-duration",
+        ),
+        slow_read_indexes: registry.add("etcd_server_slow_read_indexes", "Number of linearizable reads that timed out"),
+        read_indexes_failed: registry.add(
+            "etcd_server_read_indexes_failed",
+            "Number of linearizable reads that failed because this member was stopping",
+        ),
+        heartbeat_send_failures: registry.add(
+            "etcd_server_heartbeat_send_failures",
+            "Number of times that a slow disk delayed the leader's heartbeats",
+        ),
+        learner_promote_successes: registry
+            .add("etcd_server_learner_promote_successes", "Number of learners promoted through this member"),
+        snapshot_apply_in_progress: registry.add(
+            "etcd_server_snapshot_apply_in_progress_total",
+            "Number of stores that this member is receiving from other members",
+        ),
+        quota_backend_bytes: registry
+            .add("etcd_server_quota_backend_bytes", "Space quota in bytes, as set by --quota-backend-bytes"),
+        id: registry.add("etcd_server_id", "ID of this member in hexadecimal, as a label"),
+        lease_expired: registry.add("etcd_debugging_server_lease_expired", "Number of expired leases"),
+        quota_bytes_left: registry.add("stentor_quota_bytes_left", "Bytes left until the space quota is reached"),
+        answer_bytes_in_flight: registry.add(
+            "stentor_answer_bytes_in_flight",
+            "Bytes of memory used by large responses in progress, limited by --stentor-max-answer-bytes",
+        ),
+        disk_unwritable: registry.add(
+            "stentor_disk_unwritable",
+            "Whether this member can't write, because its disk is full or has failed, or it lacks file descriptors",
+        ),
     }
 }
 
-fn clock_offset(registry: &mut Registry) -> Gauge<f64, AtomicU64> {
-    let offset = Gauge::default();
-    let help = "Time by which the system clock is ahead of the cluster time; negative if it is behind";
-    Scope::new(registry, "stentor_").add(&offset, "clock_offset_seconds", help);
-    offset
+/// Returns a histogram whose bounds double from the `first`. All have the buckets of their namesakes in etcd.
+fn doubling(first: f64, buckets: u16) -> Histogram {
+    Histogram::new(exponential_buckets(first, 2.0, buckets))
 }
 
-fn server(registry: &mut Registry) -> ServerMetrics {
-    let metrics = ServerMetrics::default();
-    let s = &mut Scope::new(registry, "etcd_server_");
-    s.add(&metrics.has_leader, "has_leader", "Whether this member knows a leader: 1 or 0");
-    s.add(&metrics.is_leader, "is_leader", "Whether this member is the leader: 1 or 0");
-    s.add(&metrics.is_learner, "is_learner", "Whether this member is a learner: 1 or 0");
-    s.add(&metrics.leader_changes_seen, "leader_changes_seen", "Number of leader changes seen by this member");
-    s.add(&metrics.proposals_committed, "proposals_committed_total", "Index of the last committed proposal");
-    s.add(&metrics.proposals_applied, "proposals_applied_total", "Index of the last applied proposal");
-    s.add(&metrics.proposals_pending, "proposals_pending", "Number of proposals waiting to be committed");
-    s.add(&metrics.proposals_failed, "proposals_failed", "Number of failed proposals");
-    s.add(
-        &metrics.slow_apply,
-        "slow_apply",
-        "Number of requests that took longer to apply than --warning-apply-duration",
-    );
-    s.add(&metrics.slow_read_indexes, "slow_read_indexes", "Number of linearizable reads that timed out");
-    s.add(
-        &metrics.read_indexes_failed,
-        "read_indexes_failed",
-        "Number of linearizable reads that failed because this member was stopping",
-    );
-    s.add(
-        &metrics.heartbeat_send_failures,
-        "heartbeat_send_failures",
-        "Number of times that a slow disk delayed the leader's heartbeats",
-    );
-    s.add(
-        &metrics.learner_promote_successes,
-        "learner_promote_successes",
-        "Number of learners promoted through this member",
-    );
-    s.add(
-        &metrics.snapshot_apply_in_progress,
-        "snapshot_apply_in_progress_total",
-        "Number of stores that this member is receiving from other members",
-    );
-    s.add(&metrics.quota_backend_bytes, "quota_backend_bytes", "Space quota in bytes, as set by --quota-backend-bytes");
-    s.add(&metrics.id, "id", "ID of this member in hexadecimal, as a label");
-    registry.register("etcd_debugging_server_lease_expired", "Number of expired leases", metrics.lease_expired.clone());
-    registry.register(
-        "stentor_quota_bytes_left",
-        "Bytes left until the space quota is reached",
-        metrics.quota_bytes_left.clone(),
-    );
-    registry.register(
-        "stentor_answer_bytes_in_flight",
-        "Bytes of memory used by large responses in progress, limited by --stentor-max-answer-bytes",
-        metrics.answer_bytes_in_flight.clone(),
-    );
-    registry.register(
-        "stentor_disk_unwritable",
-        "Whether this member can't write, because its disk is full or has failed, or it lacks file descriptors",
-        metrics.disk_unwritable.clone(),
-    );
-    metrics
-}
-
-/// Returns a histogram from 1 ms, doubling, as in etcd.
-fn disk_buckets() -> Histogram {
-    Histogram::new(exponential_buckets(0.001, 2.0, 14))
-}
-
-/// Returns a histogram from 100 ms, doubling, for slow operations.
-fn long_buckets(count: u16) -> Histogram {
-    Histogram::new(exponential_buckets(0.1, 2.0, count))
+fn from_1_ms() -> Durations {
+    Durations::new(exponential_buckets(0.001, 2.0, 14))
 }
 
 fn disk(registry: &mut Registry) -> DiskMetrics {
-    let metrics = DiskMetrics {
-        wal_fsync_duration: Durations::new(exponential_buckets(0.001, 2.0, 14)),
-        wal_write_duration: Durations::new(exponential_buckets(0.001, 2.0, 14)),
-        wal_write_bytes: Gauge::default(),
-        backend_commit_duration: disk_buckets(),
-        backend_snapshot_duration: Histogram::new(exponential_buckets(0.01, 2.0, 17)),
-        backend_defrag_duration: long_buckets(13),
-        defrag_inflight: Gauge::default(),
-        store_file_bytes: Gauge::default(),
-        snap_fsync_duration: disk_buckets(),
-        snap_db_fsync_duration: disk_buckets(),
-        snap_db_save_duration: long_buckets(10),
-    };
-    let s = &mut Scope::new(registry, "etcd_disk_");
-    s.add(
-        &metrics.wal_fsync_duration,
-        "wal_fsync_duration_seconds",
-        "Latency of writing and syncing a batch of entries to the write-ahead log",
-    );
-    s.add(
-        &metrics.wal_write_duration,
-        "wal_write_duration_seconds",
-        "Latency of a write to the write-ahead log, which may include the sync",
-    );
-    s.add(&metrics.wal_write_bytes, "wal_write_bytes_total", "Number of bytes written to the write-ahead log");
-    s.add(
-        &metrics.backend_commit_duration,
-        "backend_commit_duration_seconds",
-        "Latency of writing a batch of changes to the store",
-    );
-    s.add(
-        &metrics.backend_snapshot_duration,
-        "backend_snapshot_duration_seconds",
-        "Duration of sending a snapshot to a client",
-    );
-    s.add(&metrics.backend_defrag_duration, "backend_defrag_duration_seconds", "Duration of a defragmentation");
-    s.add(&metrics.defrag_inflight, "defrag_inflight", "Whether a defragmentation is in progress: 1 or 0");
-    let s = &mut Scope::new(registry, "etcd_snap_");
-    s.add(
-        &metrics.snap_fsync_duration,
-        "fsync_duration_seconds",
-        "Duration of flushing applied entries from memory to the store's files",
-    );
-    s.add(
-        &metrics.snap_db_fsync_duration,
-        "db_fsync_duration_seconds",
-        "Duration of syncing a store received from another member",
-    );
-    s.add(
-        &metrics.snap_db_save_duration,
-        "db_save_total_duration_seconds",
-        "Duration of receiving a store from another member",
-    );
-    registry.register(
-        "stentor_store_file_bytes",
-        "Size of the store's files in bytes",
-        metrics.store_file_bytes.clone(),
-    );
-    metrics
+    DiskMetrics {
+        wal_fsync_duration: registry.add_with(
+            from_1_ms(),
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Latency of writing and syncing a batch of entries to the write-ahead log",
+        ),
+        wal_write_duration: registry.add_with(
+            from_1_ms(),
+            "etcd_disk_wal_write_duration_seconds",
+            "Latency of a write to the write-ahead log, which may include the sync",
+        ),
+        wal_write_bytes: registry
+            .add("etcd_disk_wal_write_bytes_total", "Number of bytes written to the write-ahead log"),
+        backend_commit_duration: registry.add_with(
+            doubling(0.001, 14),
+            "etcd_disk_backend_commit_duration_seconds",
+            "Latency of writing a batch of changes to the store",
+        ),
+        backend_snapshot_duration: registry.add_with(
+            doubling(0.01, 17),
+            "etcd_disk_backend_snapshot_duration_seconds",
+            "Duration of sending a snapshot to a client",
+        ),
+        backend_defrag_duration: registry.add_with(
+            doubling(0.1, 13),
+            "etcd_disk_backend_defrag_duration_seconds",
+            "Duration of a defragmentation",
+        ),
+        defrag_inflight: registry.add("etcd_disk_defrag_inflight", "Whether a defragmentation is in progress: 1 or 0"),
+        snap_fsync_duration: registry.add_with(
+            doubling(0.001, 14),
+            "etcd_snap_fsync_duration_seconds",
+            "Duration of flushing applied entries from memory to the store's files",
+        ),
+        snap_db_fsync_duration: registry.add_with(
+            doubling(0.001, 14),
+            "etcd_snap_db_fsync_duration_seconds",
+            "Duration of syncing a store received from another member",
+        ),
+        snap_db_save_duration: registry.add_with(
+            doubling(0.1, 10),
+            "etcd_snap_db_save_total_duration_seconds",
+            "Duration of receiving a store from another member",
+        ),
+        store_file_bytes: registry.add("stentor_store_file_bytes", "Size of the store's files in bytes"),
+    }
 }
 
 fn mvcc(registry: &mut Registry) -> MvccMetrics {
-    let metrics = MvccMetrics {
-        put: Counter::default(),
-        delete: Counter::default(),
-        txn: Counter::default(),
-        range: Counter::default(),
-        db_total_size_in_bytes: Gauge::default(),
-        db_total_size_in_use_in_bytes: Gauge::default(),
-        db_open_read_transactions: Gauge::default(),
-        hash_duration: Histogram::new(exponential_buckets(0.01, 2.0, 15)),
-        hash_rev_duration: Histogram::new(exponential_buckets(0.01, 2.0, 15)),
-        keys: Gauge::default(),
-        current_revision: Gauge::default(),
-        compact_revision: Gauge::default(),
-        db_compaction_keys: Counter::default(),
-        db_compaction_last: Gauge::default(),
-        total_put_size_in_bytes: Gauge::default(),
-    };
-    let s = &mut Scope::new(registry, "etcd_mvcc_");
-    s.add(&metrics.put, "put", "Number of puts applied by this member");
-    s.add(&metrics.delete, "delete", "Number of deletes applied by this member");
-    s.add(&metrics.txn, "txn", "Number of transactions processed by this member");
-    s.add(&metrics.range, "range", "Number of range reads processed by this member");
-    s.add(
-        &metrics.db_total_size_in_bytes,
-        "db_total_size_in_bytes",
-        "Number of bytes that count against the space quota",
-    );
-    s.add(
-        &metrics.db_total_size_in_use_in_bytes,
-        "db_total_size_in_use_in_bytes",
-        "Same as etcd_mvcc_db_total_size_in_bytes, because only space in use counts against the quota",
-    );
-    s.add(&metrics.db_open_read_transactions, "db_open_read_transactions", "Number of large reads in progress");
-    s.add(&metrics.hash_duration, "hash_duration_seconds", "Duration of hashing the whole store");
-    s.add(&metrics.hash_rev_duration, "hash_rev_duration_seconds", "Duration of hashing the store at a revision");
-    let s = &mut Scope::new(registry, "etcd_debugging_mvcc_");
-    s.add(&metrics.keys, "keys_total", "Number of keys");
-    s.add(&metrics.current_revision, "current_revision", "Current revision of the store");
-    s.add(&metrics.compact_revision, "compact_revision", "Revision of the last compaction");
-    s.add(&metrics.db_compaction_keys, "db_compaction_keys", "Number of old versions of keys removed by compaction");
-    s.add(
-        &metrics.db_compaction_last,
-        "db_compaction_last",
-        "Time at which the last compaction finished, in Unix seconds",
-    );
-    s.add(&metrics.total_put_size_in_bytes, "total_put_size_in_bytes", "Total size of the keys and values of all puts");
-    metrics
+    MvccMetrics {
+        put: registry.add("etcd_mvcc_put", "Number of puts applied by this member"),
+        delete: registry.add("etcd_mvcc_delete", "Number of deletes applied by this member"),
+        txn: registry.add("etcd_mvcc_txn", "Number of transactions processed by this member"),
+        range: registry.add("etcd_mvcc_range", "Number of range reads processed by this member"),
+        db_total_size_in_bytes: registry
+            .add("etcd_mvcc_db_total_size_in_bytes", "Number of bytes that count against the space quota"),
+        db_total_size_in_use_in_bytes: registry.add(
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Same as etcd_mvcc_db_total_size_in_bytes, because only space in use counts against the quota",
+        ),
+        db_open_read_transactions: registry
+            .add("etcd_mvcc_db_open_read_transactions", "Number of large reads in progress"),
+        hash_duration: registry.add_with(
+            doubling(0.01, 15),
+            "etcd_mvcc_hash_duration_seconds",
+            "Duration of hashing the whole store",
+        ),
+        hash_rev_duration: registry.add_with(
+            doubling(0.01, 15),
+            "etcd_mvcc_hash_rev_duration_seconds",
+            "Duration of hashing the store at a revision",
+        ),
+        keys: registry.add("etcd_debugging_mvcc_keys_total", "Number of keys"),
+        current_revision: registry.add("etcd_debugging_mvcc_current_revision", "Current revision of the store"),
+        compact_revision: registry.add("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction"),
+        db_compaction_keys: registry
+            .add("etcd_debugging_mvcc_db_compaction_keys", "Number of old versions of keys removed by compaction"),
+        db_compaction_last: registry.add(
+            "etcd_debugging_mvcc_db_compaction_last",
+            "Time at which the last compaction finished, in Unix seconds",
+        ),
+        total_put_size_in_bytes: registry
+            .add("etcd_debugging_mvcc_total_put_size_in_bytes", "Total size of the keys and values of all puts"),
+    }
 }
 
 fn lease(registry: &mut Registry) -> LeaseMetrics {
-    let metrics = LeaseMetrics::default();
-    let s = &mut Scope::new(registry, "etcd_debugging_lease_");
-    s.add(&metrics.granted, "granted", "Number of granted leases");
-    s.add(&metrics.revoked, "revoked", "Number of revoked leases");
-    s.add(&metrics.renewed, "renewed", "Number of lease renewals while this member was the leader");
-    s.add(&metrics.ttl, "ttl_total", "TTLs of granted leases in seconds");
-    metrics
+    LeaseMetrics {
+        granted: registry.add("etcd_debugging_lease_granted", "Number of granted leases"),
+        revoked: registry.add("etcd_debugging_lease_revoked", "Number of revoked leases"),
+        renewed: registry
+            .add("etcd_debugging_lease_renewed", "Number of lease renewals while this member was the leader"),
+        ttl: registry.add_with(
+            doubling(1.0, 24),
+            "etcd_debugging_lease_ttl_total",
+            "TTLs of granted leases in seconds",
+        ),
+    }
 }
 
 fn logins(registry: &mut Registry) -> LoginMetrics {
-    let metrics = LoginMetrics::default();
-    let s = &mut Scope::new(registry, "stentor_");
-    s.add(&metrics.succeeded, "logins", "Number of successful logins with a password");
-    s.add(
-        &metrics.failed,
-        "failed_logins",
-        "Number of logins that failed because of an unknown user or a wrong password",
-    );
-    s.add(
-        &metrics.throttled,
-        "throttled_logins",
-        "Number of logins that were abandoned while they waited for their password to be checked",
-    );
-    metrics
+    LoginMetrics {
+        succeeded: registry.add("stentor_logins", "Number of successful logins with a password"),
+        failed: registry.add(
+            "stentor_failed_logins",
+            "Number of logins that failed because of an unknown user or a wrong password",
+        ),
+        throttled: registry.add(
+            "stentor_throttled_logins",
+            "Number of logins that were abandoned while they waited for their password to be checked",
+        ),
+    }
 }
 
 fn network(registry: &mut Registry) -> NetworkMetrics {
-    let metrics = NetworkMetrics::default();
-    let s = &mut Scope::new(registry, "etcd_network_");
-    s.add(&metrics.peer_sent_bytes, "peer_sent_bytes", "Number of bytes sent to each member");
-    s.add(&metrics.peer_received_bytes, "peer_received_bytes", "Number of bytes received from each member");
-    s.add(&metrics.peer_sent_failures, "peer_sent_failures", "Number of messages to each member that were dropped");
-    s.add(&metrics.peer_round_trip_time, "peer_round_trip_time_seconds", "Round-trip time to each member");
-    s.add(&metrics.known_peers, "known_peers", "Members that this member knows; always 1");
-    s.add(&metrics.active_peers, "active_peers", "Whether this member is connected to each other member: 1 or 0");
-    registry.register(
-        "stentor_peer_rejected_messages",
-        "Number of invalid messages received on the peer port, by reason",
-        metrics.rejected_peer_messages.clone(),
-    );
-    metrics
+    NetworkMetrics {
+        peer_sent_bytes: registry.add("etcd_network_peer_sent_bytes", "Number of bytes sent to each member"),
+        peer_received_bytes: registry
+            .add("etcd_network_peer_received_bytes", "Number of bytes received from each member"),
+        peer_sent_failures: registry
+            .add("etcd_network_peer_sent_failures", "Number of messages to each member that were dropped"),
+        peer_round_trip_time: registry.add_with(
+            Family::new_with_constructor((|| doubling(0.0001, 16)) as fn() -> _),
+            "etcd_network_peer_round_trip_time_seconds",
+            "Round-trip time to each member",
+        ),
+        known_peers: registry.add("etcd_network_known_peers", "Members that this member knows; always 1"),
+        active_peers: registry
+            .add("etcd_network_active_peers", "Whether this member is connected to each other member: 1 or 0"),
+        rejected_peer_messages: registry
+            .add("stentor_peer_rejected_messages", "Number of invalid messages received on the peer port, by reason"),
+    }
 }
 
 #[cfg(test)]

@@ -5,21 +5,18 @@
 mod entries;
 
 use std::fmt::Display;
-use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::{Stream, TryStreamExt as _};
+use futures::TryStreamExt as _;
 use prometheus_client::metrics::counter::Counter;
+use scopeguard::ScopeGuard;
 use stentor_metrics::GaugeGuard;
 use stentor_mvcc::engine::Engine;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
 use stentor_proto::peerpb::{
-    AskRequest, AskResponse, ChecksumRequest, ChecksumResponse, HashKvRequest, HashKvResponse, LeaseTimeLeftRequest,
-    LeaseTimeLeftResponse, Lineage, MembersRequest, MembersResponse, MessagesRequest, MessagesResponse,
-    ProgressRequest, ProgressResponse, RaftMessage, ReachesSourceRequest, ReachesSourceResponse, RejoinRequest,
-    RejoinResponse, RenewLeasesRequest, RenewLeasesResponse, SendStoreRequest, SendStoreResponse, Sender,
-    SlowDownRequest, SlowDownResponse, SnapshotRequest, SnapshotResponse, SuspectRequest, SuspectResponse,
+    Lineage, MembersRequest, MembersResponse, MessagesRequest, MessagesResponse, PeerCall, PeerReply, RaftMessage,
+    RejoinRequest, RejoinResponse, SendStoreRequest, SendStoreResponse, Sender, SnapshotRequest, SnapshotResponse,
     WitnessRequest, WitnessResponse,
 };
 use stentor_proto::storagepb::LineageRecord;
@@ -41,7 +38,7 @@ use crate::node::Node;
 use crate::peers::{Event, Peers, REMOVED, ReceivedStore, lineage};
 use crate::proposals::ProposeError;
 use crate::replication::{Backend as _, Mark, incoming};
-use crate::status::store_status;
+use crate::status::{internal, store_status};
 use crate::storage::Received;
 
 /// Returns the service for the other members, which answers for `node` until `stop`. Stores that they send are stored
@@ -74,7 +71,7 @@ impl PeerService {
         if sender.cluster_id != identity.cluster_id {
             let other =
                 "it belongs to another cluster. If it should not, one of the two was restored or has lost its data";
-            self.peers.reject(sender.member_id, "cluster", &other);
+            self.peers.rejections.add(sender.member_id, "cluster", &other);
             return Err(EtcdError::ClusterIDMismatch.into());
         }
         self.check_lineage(sender.member_id, sender.lineage)?;
@@ -86,7 +83,7 @@ impl PeerService {
         }
         if !self.peers.is_member(sender.member_id).await {
             let unknown = "stentor: the sender is no member of this cluster";
-            self.peers.reject(sender.member_id, "sender", &unknown);
+            self.peers.rejections.add(sender.member_id, "sender", &unknown);
             return Err(Status::permission_denied(unknown));
         }
         Ok(sender.member_id)
@@ -94,7 +91,7 @@ impl PeerService {
 
     fn check_lineage(&self, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {
         let checked = lineage::check(&self.node.view(), from, theirs);
-        checked.inspect_err(|status| self.peers.reject(from, "lineage", &status.message()))
+        checked.inspect_err(|status| self.peers.rejections.add(from, "lineage", &status.message()))
     }
 
     /// Checks that this member may use a store that another one has sent.
@@ -102,18 +99,11 @@ impl PeerService {
         let LineageRecord { id, parent, .. } = stentor_state::lineage(engine).map_err(store_status)?;
         self.check_lineage(from, Some(Lineage { id, parent, ..Lineage::default() }))?;
         let checked = version::of(engine).and_then(|of| version::check(of, self.node.local.settings.supported_version));
-        checked.inspect_err(|error| self.peers.reject(from, "version", error)).map_err(store_status)
+        checked.inspect_err(|error| self.peers.rejections.add(from, "version", error)).map_err(store_status)
     }
 
     fn check_integrity(&self) -> Result<(), ProposeError> {
         Ok(self.node.integrity.check()?)
-    }
-
-    /// Sends an event to the driver, and waits for its answer. Returns `None` if the driver gives none.
-    async fn ask<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<Option<T>, Status> {
-        let (answer, answered) = oneshot::channel();
-        self.send_event(event(answer)).await?;
-        Ok(answered.await.ok())
     }
 
     /// Returns the counter of bytes received from a member. Other callers aren't counted, since they could use any id
@@ -123,17 +113,13 @@ impl PeerService {
         is_member.then(|| self.node.local.metrics.network.incoming(id))
     }
 
-    async fn send_event(&self, event: Event) -> Result<(), Status> {
-        self.peers.events().send(event).await.map_err(|_| EtcdError::Stopped.into())
-    }
-
     fn is_for_us(&self, message: &Message, from: u64) -> bool {
-        message.to() == self.node.identity().member_id && message.from() == from
+        message.to() == self.node.local.id() && message.from() == from
     }
 
     /// Converts and checks a received message, or returns `None` if it is rejected. The replica checks it further.
     fn checked(&self, from: u64, wire: RaftMessage) -> Option<Message> {
-        let reject = |reason, error: &dyn Display| self.peers.reject(from, reason, error);
+        let reject = |reason, error: &dyn Display| self.peers.rejections.add(from, reason, error);
         match Message::from_wire(wire) {
             Err(error) => reject("unreadable", &error),
             // Snapshots arrive in a separate call, together with the store.
@@ -150,9 +136,9 @@ impl PeerService {
 
     /// Asks the replica whether it would take a message.
     async fn validate(&self, from: u64, message: &Message) -> Result<(), Status> {
-        let valid = self.ask(|answer| Event::Validate(message.clone(), answer)).await?.ok_or(EtcdError::Stopped)?;
+        let valid = self.peers.context.ask(|answer| Event::Validate(message.clone(), answer)).await?;
         valid.map_err(|invalid| {
-            self.peers.reject(from, invalid.name(), &invalid);
+            self.peers.rejections.add(from, invalid.name(), &invalid);
             Status::invalid_argument(format!("stentor: the message is rejected: {invalid}"))
         })
     }
@@ -178,10 +164,10 @@ impl PeerService {
                 received.inc_by(prost::Message::encoded_len(&request) as u64);
             }
             let mark = Mark { index: request.applied, checksum: request.checksum };
-            self.peers.checksums().compare(mark, &mut waiting);
+            self.node.local.checksums.compare(mark, &mut waiting);
             for wire in request.messages {
                 if let Some(message) = self.checked(from, wire) {
-                    self.send_event(Event::Message(message)).await?;
+                    self.peers.context.send(Event::Message(message)).await?;
                 }
             }
         }
@@ -199,25 +185,9 @@ async fn show_life(responses: &mpsc::Sender<Result<MessagesResponse, Status>>) {
     }
 }
 
-/// A store that is being received. If the transfer ends early for any reason, the received part is removed, because it
-/// takes up space that the current store may need.
-struct Incoming<'a> {
-    received: &'a dyn Received,
-    is_handed_on: bool,
-}
-
-impl Drop for Incoming<'_> {
-    fn drop(&mut self) {
-        if !self.is_handed_on {
-            // The store is deleted by the next cleanup, which disturbs no other operation.
-            self.received.reject();
-        }
-    }
-}
-
 #[tonic::async_trait]
 impl Peer for PeerService {
-    type MessagesStream = Pin<Box<dyn Stream<Item = Result<MessagesResponse, Status>> + Send>>;
+    type MessagesStream = ReceiverStream<Result<MessagesResponse, Status>>;
 
     async fn messages(
         &self,
@@ -241,7 +211,7 @@ impl Peer for PeerService {
                 let _ = end.send(Err(status)).await;
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(ended))))
+        Ok(Response::new(ReceiverStream::new(ended)))
     }
 
     async fn snapshot(
@@ -254,6 +224,7 @@ impl Peer for PeerService {
         let unfit = || Status::invalid_argument("stentor: the store was sent without its Raft message");
         let message = first.message.map(Message::from_wire).transpose();
         let message = message.map_err(|e| Status::invalid_argument(e.to_string()))?;
+        // Checked before any byte is stored, so that an impossible message costs no transfer and no disk space.
         match &message {
             Some(message) if message.is_snapshot() && self.is_for_us(message, from) => {
                 self.validate(from, message).await?
@@ -268,13 +239,14 @@ impl Peer for PeerService {
             .map_err(|_| Status::unavailable("stentor: this member is already receiving a store"))?;
         let _receiving = GaugeGuard::increment(&self.node.local.metrics.server.snapshot_apply_in_progress);
         info!(from = format!("{from:x}"), "receiving the store of another member");
-        let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-        // This is dropped after the engine, and before another store may be received.
-        let mut incoming = Incoming { received: &*self.received, is_handed_on: false };
-        let engine = self.received.begin().map_err(|error| internal(&error))?;
+        // If the transfer ends early, the received part is removed, since the current store may need its space. The guard is
+        // dropped after the engine, and before another store may be received.
+        let reject = scopeguard::guard(&self.received, |received| received.reject());
+        let engine = self.received.begin().map_err(internal)?;
         // The stored identity may have a newer floor.
         let identity = self.node.store().identity().map_err(store_status)?.unwrap_or(*self.node.identity());
-        stentor_state::set_identity(&*engine, &identity).map_err(|error| internal(&error))?;
+        // Snapshots have no identity, and a start uses a received store only if that names its log.
+        stentor_state::set_identity(&*engine, &identity).map_err(internal)?;
         let workers = self.node.local.environment.workers;
         let bytes = self.bytes_from(from).unwrap_or_default();
         let begun = Instant::now();
@@ -284,26 +256,30 @@ impl Peer for PeerService {
         });
         let restored = incoming::receive(Box::pin(chunks), engine.clone(), workers, Default::default()).await?;
         self.check_received(from, &*engine)?;
-        let stored = stentor_state::members(&*engine).map_err(|error| internal(&error))?;
+        let stored = stentor_state::members(&*engine).map_err(internal)?;
         let content = (restored.applied, cluster::membership(&stored));
         if message.as_ref().and_then(Message::snapshot).is_some_and(|announced| announced != content) {
             return Err(unfit());
         }
         let received = Instant::now();
-        self.received.complete().map_err(|error| internal(&error))?;
+        // The store must be complete on disk before the replica resets the log to it. After that, the old store no
+        // longer fits the log, and a start deletes an incomplete one.
+        self.received.complete().map_err(internal)?;
         let disk = &self.node.local.metrics.disk;
         disk.snap_db_fsync_duration.observe(received.elapsed().as_secs_f64());
         disk.snap_db_save_duration.observe(begun.elapsed().as_secs_f64());
         let (done, is_done) = oneshot::channel();
-        let event = self.peers.events().reserve().await.map_err(|_| Status::from(EtcdError::Stopped))?;
+        // Waits for room first. If the call were cancelled between disarming the guard and sending, nobody would own
+        // the store.
+        let event = self.peers.context.events.reserve().await.map_err(|_| EtcdError::Stopped)?;
         // The log may be reset to this store from now on, so the store must not be removed.
-        incoming.is_handed_on = true;
+        ScopeGuard::into_inner(reject);
         event.send(Event::Received(
             message,
             Box::new(content),
             ReceivedStore::new(engine, self.received.clone(), disk_permit, done),
         ));
-        is_done.await.map_err(|_| Status::from(EtcdError::Stopped))?;
+        is_done.await.map_err(|_| EtcdError::Stopped)?;
         Ok(Response::new(SnapshotResponse {}))
     }
 
@@ -313,7 +289,7 @@ impl Peer for PeerService {
         let refusal = match self.node.view().applied().index {
             0 => "it has no store either",
             applied if applied < log_start => "its store is older than the first entry of this log",
-            _ if self.node.leadership.is_leader() && committed < self.node.leadership.log_start() => {
+            _ if self.node.local.is_leader() && committed < self.node.leadership.log_start() => {
                 "it sends a snapshot anyway, since this log is too far behind"
             }
             _ => return self.peers.send_store(to).await.map(|()| Response::new(SendStoreResponse {})),
@@ -328,7 +304,7 @@ impl Peer for PeerService {
 
     async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<RejoinResponse>, Status> {
         let id = self.check(request.into_inner().sender.as_ref()).await?;
-        if !self.node.leadership.is_leader() {
+        if !self.node.local.is_leader() {
             return Err(EtcdError::NotLeader.into());
         }
         // The request is forged, or comes from a second process with the same id. The first one would go on to make
@@ -338,12 +314,10 @@ impl Peer for PeerService {
             self.peers.ask_witnesses();
             return Err(Status::unavailable("stentor: a member with this id is still running"));
         }
-        let floor = self.ask(|answer| Event::Rejoin(id, answer)).await?.ok_or(EtcdError::LeaderChanged)?;
-        info!(
-            floor = floor.index,
-            "{} has lost its data, and rejoins the cluster",
-            cluster::name_of(&self.node.view(), id)
-        );
+        // The driver gives no answer if it can't commit the floor as the leader.
+        let floor = self.peers.context.ask(|answer| Event::Rejoin(id, answer)).await;
+        let floor = floor.map_err(|_| EtcdError::LeaderChanged)?;
+        info!(floor = floor.index, "{} has lost its data, and rejoins the cluster", self.node.local.name_of(id));
         let members = self.node.view().members().iter().cloned().collect();
         Ok(Response::new(RejoinResponse { floor_term: floor.term, floor_index: floor.index, members }))
     }
@@ -351,61 +325,14 @@ impl Peer for PeerService {
     async fn witness(&self, request: Request<WitnessRequest>) -> Result<Response<WitnessResponse>, Status> {
         let request = request.into_inner();
         let id = self.check(request.sender.as_ref()).await?;
-        let answer = self.ask(|answer| Event::Witness(id, request.log.unwrap_or_default(), answer)).await?;
-        Ok(Response::new(answer.ok_or(EtcdError::Stopped)?))
+        let answer =
+            self.peers.context.ask(|answer| Event::Witness(id, request.log.unwrap_or_default(), answer)).await?;
+        Ok(Response::new(answer))
     }
 
-    async fn renew_leases(
-        &self,
-        request: Request<RenewLeasesRequest>,
-    ) -> Result<Response<RenewLeasesResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::renew_leases(&self.node, request.into_inner()).await?))
-    }
-
-    async fn lease_time_left(
-        &self,
-        request: Request<LeaseTimeLeftRequest>,
-    ) -> Result<Response<LeaseTimeLeftResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::lease_time_left(&self.node, request.into_inner()).await?))
-    }
-
-    async fn progress(&self, request: Request<ProgressRequest>) -> Result<Response<ProgressResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::progress(&self.node).await?))
-    }
-
-    async fn checksum(&self, request: Request<ChecksumRequest>) -> Result<Response<ChecksumResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::checksum(&self.node, request.into_inner()).await))
-    }
-
-    async fn suspect(&self, request: Request<SuspectRequest>) -> Result<Response<SuspectResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::suspect(&self.node)))
-    }
-
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::hash_kv(&self.node, request.into_inner()).await?))
-    }
-
-    async fn reaches_source(
-        &self,
-        request: Request<ReachesSourceRequest>,
-    ) -> Result<Response<ReachesSourceResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::reaches_source(&self.node)))
-    }
-
-    async fn slow_down(&self, request: Request<SlowDownRequest>) -> Result<Response<SlowDownResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::slow_down(&self.node, request.get_ref())))
-    }
-
-    async fn ask(&self, request: Request<AskRequest>) -> Result<Response<AskResponse>, Status> {
-        self.check(request.get_ref().sender.as_ref()).await?;
-        Ok(Response::new(answers::ask(&self.node, request.into_inner()).await?))
+    async fn call(&self, request: Request<PeerCall>) -> Result<Response<PeerReply>, Status> {
+        let PeerCall { sender, request } = request.into_inner();
+        self.check(sender.as_ref()).await?;
+        answers::answer(&self.node, request).await.map(Response::new)
     }
 }

@@ -11,4 +11,4 @@ mod proposer;
 pub use error::{Halt, ProposeError};
 pub(crate) use health::{Part, Retry, WriteHealth};
 pub(crate) use pending::{Applied, Pending};
-pub(crate) use proposer::{Limits, MAX_PENDING, Proposal, Proposer};
+pub(crate) use proposer::{MAX_PENDING, Proposal, Proposer};

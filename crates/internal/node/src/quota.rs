@@ -1,8 +1,9 @@
 //! The space quota: estimates how much space a write needs, and checks whether it fits.
 
+use stentor_mvcc::txn::any_put;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use stentor_state::{LEASE_BYTES, SMALL_OVERWRITE_BYTES};
+use stentor_state::{LEASE_BYTES, is_small_put};
 
 use crate::settings::Quota;
 
@@ -41,40 +42,33 @@ impl Growth<'_> {
     pub(crate) fn all_puts(self, which: &dyn Fn(&PutRequest) -> bool) -> bool {
         match self {
             Growth::Put(put) => which(put),
-            Growth::Txn(txn) => all_puts(txn, which),
+            Growth::Txn(txn) => !any_put(txn, &|put| !which(put)),
             Growth::Lease => false,
         }
     }
 }
 
-/// Limit for the size of history in bytes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SpaceQuota {
-    /// The limit, or `None` if there is none.
-    limit: Option<u64>,
-}
-
-impl SpaceQuota {
-    pub(crate) fn new(quota: Quota) -> SpaceQuota {
-        match quota {
-            Quota::Bytes(bytes) => SpaceQuota { limit: Some(bytes) },
-            Quota::Unlimited => SpaceQuota { limit: None },
+impl Quota {
+    fn limit(self) -> Option<u64> {
+        match self {
+            Quota::Bytes(bytes) => Some(bytes),
+            Quota::Unlimited => None,
         }
     }
 
     /// Returns the quota in bytes, or 0 if there is none, as reported by Status.
     pub(crate) fn bytes(self) -> u64 {
-        self.limit.unwrap_or(0)
+        self.limit().unwrap_or(0)
     }
 
     /// Returns the number of bytes that are left if `used` are used; without a quota, the largest number.
     pub(crate) fn left(self, used: u64) -> u64 {
-        self.limit.map_or(u64::MAX, |limit| limit.saturating_sub(used))
+        self.limit().map_or(u64::MAX, |limit| limit.saturating_sub(used))
     }
 
     /// Returns whether a write fits in addition to the used bytes.
     pub(crate) fn fits(self, growth: Growth<'_>, used: u64) -> bool {
-        match (self.limit, growth.cost()) {
+        match (self.limit(), growth.cost()) {
             (Some(limit), Some(cost)) => used.saturating_add(cost) < limit,
             _ => true,
         }
@@ -83,25 +77,15 @@ impl SpaceQuota {
     /// Returns whether a write that exceeds the quota is small enough for the head room. The caller must check that it
     /// only overwrites existing keys.
     pub(crate) fn fits_head_room(self, growth: Growth<'_>, used: u64) -> bool {
-        let Some(limit) = self.limit else { return true };
-        let small = |put: &PutRequest| !put.ignore_value && put.key.len() + put.value.len() <= SMALL_OVERWRITE_BYTES;
-        growth.all_puts(&small)
+        let Some(limit) = self.limit() else { return true };
+        growth.all_puts(&is_small_put)
             && used.saturating_add(growth.cost().unwrap_or(0)) < limit.saturating_add(limit / HEAD_ROOM_SHARE)
     }
 
     /// Returns whether so much space is free that an alarm can be disarmed.
     pub(crate) fn is_well_above(self, used: u64) -> bool {
-        self.limit.is_none_or(|limit| used <= limit / 100 * WELL_BELOW_PERCENT)
+        self.limit().is_none_or(|limit| used <= limit / 100 * WELL_BELOW_PERCENT)
     }
-}
-
-/// Returns whether every put of a transaction, in any branch, satisfies `which`.
-fn all_puts(txn: &TxnRequest, which: &dyn Fn(&PutRequest) -> bool) -> bool {
-    txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
-        Some(Request::RequestPut(put)) => which(put),
-        Some(Request::RequestTxn(nested)) => all_puts(nested, which),
-        _ => true,
-    })
 }
 
 fn put_cost(put: &PutRequest) -> u64 {
@@ -137,7 +121,7 @@ mod tests {
     /// etcd 22139: etcd doesn't count puts in nested transactions.
     #[test]
     fn nested_puts_count_like_others() {
-        let quota = SpaceQuota::new(Quota::Bytes(10_000));
+        let quota = Quota::Bytes(10_000);
         let inner = txn(vec![Request::RequestPut(put(9_800))], vec![]);
         let outer = txn(vec![], vec![Request::RequestTxn(inner)]);
         assert!(!quota.fits(Growth::Txn(&outer), 0));
@@ -149,17 +133,17 @@ mod tests {
 
     #[test]
     fn writes_that_free_space_are_always_allowed() {
-        let quota = SpaceQuota::new(Quota::Bytes(1));
+        let quota = Quota::Bytes(1);
         assert!(quota.fits(Growth::Txn(&txn(vec![], vec![])), 100));
         let delete = txn(vec![Request::RequestDeleteRange(Default::default())], vec![]);
         assert!(quota.fits(Growth::Txn(&delete), 100));
         assert!(!quota.fits(Growth::Lease, 100));
-        assert!(SpaceQuota::new(Quota::Unlimited).fits(Growth::Put(&put(1 << 20)), u64::MAX));
+        assert!(Quota::Unlimited.fits(Growth::Put(&put(1 << 20)), u64::MAX));
     }
 
     #[test]
     fn headroom_allows_a_bounded_amount_of_small_overwrites() {
-        let quota = SpaceQuota::new(Quota::Bytes(16_000));
+        let quota = Quota::Bytes(16_000);
         assert!(quota.fits_head_room(Growth::Put(&put(100)), 16_000));
         assert!(!quota.fits_head_room(Growth::Put(&put(2_000)), 16_000));
         let keeps_value = PutRequest { ignore_value: true, ..put(0) };

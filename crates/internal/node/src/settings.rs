@@ -95,10 +95,7 @@ impl Settings {
     /// small quota suggests a small disk.
     pub(crate) fn catch_up_bytes(&self) -> u64 {
         const MAX_BYTES: u64 = 1 << 30;
-        match self.quota {
-            Quota::Bytes(quota) => (quota / 2).min(MAX_BYTES),
-            Quota::Unlimited => MAX_BYTES,
-        }
+        (self.quota.left(0) / 2).min(MAX_BYTES)
     }
 
     /// Returns the size limit for messages between members: an entry is as large as a request, and a batch may exceed

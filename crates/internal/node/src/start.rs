@@ -5,9 +5,9 @@
 //! [`Node::start`] starts the following tasks, and [`Running`] owns them. All of them stop when the token given to it
 //! is cancelled. [`Running::ended`] waits for them in this order:
 //!
-//! 1. `log` ([`Driver`]) closes the proposal queue, writes the proposals that it had accepted to the log, and closes
+//! 1. `log` (the driver) closes the proposal queue, writes the proposals that it had accepted to the log, and closes
 //!    the links to the other members. On a journal, it leaves the cluster instead.
-//! 2. `apply` ([`Applier`]) ends after the driver, once everything that was committed is applied. If it lacks disk
+//! 2. `apply` (the applier) ends after the driver, once everything that was committed is applied. If it lacks disk
 //!    space, it doesn't wait for that: the log has the rest.
 //! 3. All others have nothing to finish. The engine is interrupted, so that none of them blocks for long:
 //!    - `compaction` reclaims space, `auto-compaction` compacts history by itself, and `space-alarm` disarms the alarm
@@ -63,14 +63,15 @@ use stentor_mvcc::engine::{self, Engine, EngineError};
 use stentor_mvcc::{LogPosition, Options, applied_position};
 use stentor_proto::EtcdError;
 use stentor_proto::storagepb::Identity;
-use stentor_raft::Role;
 use stentor_raft::log::{self, Log};
+use stentor_raft::{RaftStatus, Role};
 use stentor_state::{Members, Store};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::{KeyError, Passwords, Tokens};
 use crate::backpressure::{self, Backpressure};
-use crate::checkpoints::{Checkpoints, Schedule};
+use crate::checkpoints;
 use crate::clock::Clock;
 use crate::cluster::{self, Joined};
 use crate::corruption;
@@ -84,8 +85,8 @@ use crate::node::{
     Accounts, Compactor, History, Leadership, Leases, Local, Maintenance, Membership, Node, Promotion, PutBytes, Reads,
     Writes,
 };
-use crate::proposals::Halt;
-use crate::replication::{self, Applier, Driver, MeasuredDisk, Parts, Replication};
+use crate::proposals::{Halt, WriteHealth};
+use crate::replication::{self, Checksums, Handle, Mark, MeasuredDisk, Parts, Progress, Replication, Task};
 use crate::scrub;
 use crate::settings::Settings;
 use crate::storage::{Received, Storage};
@@ -210,7 +211,7 @@ pub(crate) struct Opened {
 }
 
 /// Prepares one of the drivers.
-type Join = Box<dyn FnOnce(Parts<'_>) -> Result<Replication, Halt>>;
+type Join = Box<dyn FnOnce(Parts) -> Result<Replication, Halt>>;
 
 impl Node {
     /// Opens the store and the log, and starts the background tasks, which run until `stop`. A member that is a cluster
@@ -227,7 +228,7 @@ impl Node {
         joined: Option<&Joined>,
         stop: &CancellationToken,
     ) -> Result<(Arc<Node>, Running), StartError> {
-        let log = Arc::new(MeasuredDisk::new(storage.log.clone(), metrics.clone()));
+        let log = Arc::new(MeasuredDisk { disk: storage.log.clone(), metrics: metrics.clone() });
         let (store, log, identity) = open(&Storage { log, ..storage.clone() }, settings, joined, &environment)?;
         cluster::fork_if_needed(&store, &log, &identity, settings, &environment)?;
         let Storage { received, archive, .. } = storage;
@@ -247,7 +248,7 @@ impl Node {
         stop: &CancellationToken,
     ) -> Result<(Arc<Node>, Running), StartError> {
         let Attached { opened, origin } = attached;
-        let join: Join = Box::new(|parts| Ok(replication::journal::join(&parts, origin)));
+        let join: Join = Box::new(|parts| Ok(replication::journal::join(parts, origin)));
         Node::assemble(opened, settings, environment, metrics, stop, join)
     }
 
@@ -271,34 +272,8 @@ impl Node {
         let tokens = Arc::new(Tokens::new(&settings.tokens)?);
         let [compacted, accounts_changed, promotion_advanced] =
             [Compactor::signal(), Accounts::signal(), Promotion::signal()].map(Arc::new);
-        let parts = Parts {
-            store: store.clone(),
-            received: received.clone(),
-            identity,
-            settings,
-            environment: &environment,
-            clock: clock.clone(),
-            subscribers: vec![
-                lessor.clone(),
-                tokens.clone(),
-                compacted.clone(),
-                accounts_changed.clone(),
-                promotion_advanced.clone(),
-            ],
-            blocking_monitor: environment.workers.blocking_monitor()?,
-            integrity: integrity.clone(),
-            metrics: metrics.clone(),
-        };
-        let Replication { handle, driver, applier } = join(parts)?;
-        let raft_status = *handle.raft_status.borrow();
-        if raft_status.role == Role::Leader {
-            // A single member has applied everything that was committed.
-            lessor.promote(raft_status.term, || store.view(), settings.election_timeout);
-        }
-        let put_bytes = Arc::new(PutBytes(metrics.clone()));
-        store.observe(&put_bytes);
-        metrics.server.set_id(identity.member_id);
-        let passwords = Passwords::new(settings.bcrypt_cost, &environment, metrics.logins.clone());
+        let (status_sender, raft_status) = watch::channel(RaftStatus { term: 0, leader: None, role: Role::Follower });
+        let applied = Mark { index: store.view().applied().index, checksum: store.view().checksum() };
         let local = Arc::new(Local {
             store,
             identity,
@@ -307,10 +282,40 @@ impl Node {
             metrics,
             clock,
             integrity: integrity.clone(),
-            raft_status: handle.raft_status.clone(),
+            raft_status,
+            progress: Box::new(Progress::new(applied.index)),
+            checksums: Box::new(Checksums::new(applied)),
+            health: WriteHealth::default(),
+            standing: watch::Sender::default(),
+            removed: CancellationToken::new(),
             source: OnceLock::new(),
             backpressure: Backpressure::new(),
         });
+        let Local { store, environment, metrics, .. } = &*local;
+        let parts = Parts {
+            local: local.clone(),
+            raft_status: status_sender,
+            received: received.clone(),
+            subscribers: vec![
+                lessor.clone(),
+                tokens.clone(),
+                compacted.clone(),
+                accounts_changed.clone(),
+                promotion_advanced.clone(),
+            ],
+            blocking_monitor: environment.workers.blocking_monitor()?,
+            stop: stop.clone(),
+        };
+        let Replication { handle, peers, driver, applier, tasks } = join(parts)?;
+        let raft_status = *local.raft_status.borrow();
+        if raft_status.role == Role::Leader {
+            // A single member has applied everything that was committed.
+            lessor.promote(raft_status.term, || store.view(), settings.election_timeout);
+        }
+        let put_bytes = Arc::new(PutBytes(metrics.clone()));
+        store.observe(&put_bytes);
+        metrics.server.set_id(identity.member_id);
+        let passwords = Passwords::new(settings.bcrypt_cost, environment, metrics.logins.clone());
         let reads = Arc::new(Reads::new(local.clone(), handle.barrier.clone()));
         let writes = Arc::new(Writes::new(local.clone(), reads.clone(), &handle));
         let leadership = Arc::new(Leadership::new(local.clone(), &handle));
@@ -340,80 +345,77 @@ impl Node {
                 backend: handle.backend.clone(),
                 advanced: promotion_advanced,
             }),
-            local,
+            local: local.clone(),
             integrity,
             reads,
             writes,
             leadership,
             replication: handle,
-            peers: driver.peers(),
+            peers,
             _put_bytes: put_bytes,
         });
-        let running = node.run(driver, applier, lessor, compacted, received, stop)?;
-        Ok((node, running))
-    }
-
-    /// Starts the background tasks, which run until `stop`.
-    fn run(
-        self: &Arc<Node>,
-        driver: Driver,
-        applier: Applier,
-        lessor: Arc<Lessor>,
-        compacted: Arc<Signal>,
-        received: Arc<dyn Received>,
-        stop: &CancellationToken,
-    ) -> Result<Running, StartError> {
-        let Local { store, settings, environment, metrics, .. } = &*self.local;
-        let (workers, proposer) = (environment.workers, &self.replication.proposer);
-        let automatic = self.compactor.clone().run_automatic(self.leadership.clone(), stop.clone());
-        let checkpoints = Checkpoints {
-            store: store.clone(),
-            received,
-            progress: self.replication.progress.clone(),
-            backend: self.replication.backend.clone(),
-            schedule: Schedule::new(&self.local),
-            flush_seconds: metrics.disk.snap_fsync_duration.clone(),
-        };
-        let comparing = corruption::run(self.clone(), settings.corruption_checks, stop.clone());
-        let settling = stop.clone().run_until_cancelled_owned(corruption::settle_doubts(self.clone())).map(drop);
-        let leases = lessor.clone().run(proposer.clone(), stop.clone());
-        let space_alarm = self.compactor.clone().lift_space_alarm(lessor.clone(), stop.clone());
-        let leadership = self.leadership.clone().watch_changes(lessor.clone(), stop.clone());
-        let (driver, of_backend) = driver.tasks(self, stop);
-        let mut running = Running {
+        let running = Running {
             store: store.clone(),
             // These are tasks although they block on the disk: docs/design/decisions/0006 explains why.
             driver: Workers::Tasks.spawn("log", driver)?,
             applier: Workers::Tasks.spawn("apply", applier.run(stop.clone()))?,
-            others: vec![
-                workers.spawn("compaction", self.compactor.clone().run(stop.clone()))?,
-                workers.spawn("checkpoints", checkpoints.run(stop.clone()))?,
-                Workers::Tasks.spawn("auto-compaction", automatic)?,
-                Workers::Tasks.spawn("leases", leases)?,
-                Workers::Tasks.spawn("corruption", comparing)?,
-                Workers::Tasks.spawn("checksums", settling)?,
-                Workers::Tasks.spawn("space-alarm", space_alarm)?,
-                Workers::Tasks.spawn("leadership", leadership)?,
-                Workers::Tasks.spawn("stalls", self.leadership.clone().watch_stalls(stop.clone()))?,
-                Workers::Tasks.spawn("peer-metrics", self.membership.clone().measure_others(stop.clone()))?,
-            ],
+            others: node.run(tasks(node.clone()), lessor, compacted, received, stop)?,
         };
-        let controlling = stop.clone().run_until_cancelled_owned(backpressure::control(self.clone()));
-        running.also(Workers::Tasks.spawn("backpressure", controlling.map(drop))?);
-        for (name, task) in of_backend {
-            running.also(Workers::Tasks.spawn(name, task)?);
+        Ok((node, running))
+    }
+
+    /// Starts all background tasks but the driver and the applier. They run until `stop`.
+    fn run(
+        self: &Arc<Node>,
+        of_backend: Vec<Task>,
+        lessor: Arc<Lessor>,
+        compacted: Arc<Signal>,
+        received: Arc<dyn Received>,
+        stop: &CancellationToken,
+    ) -> std::io::Result<Vec<Worker>> {
+        let Node { local, compactor, leadership, replication: Handle { proposer, backend, .. }, .. } = &**self;
+        let mut tasks = vec![
+            ("auto-compaction", compactor.clone().run_automatic().boxed()),
+            ("leases", lessor.clone().run(proposer.clone()).boxed()),
+            ("corruption", corruption::run(self.clone()).boxed()),
+            ("checksums", corruption::settle_doubts(self.clone()).boxed()),
+            ("space-alarm", compactor.clone().lift_space_alarm(lessor.clone()).boxed()),
+            ("leadership", leadership.clone().watch_changes(lessor.clone()).boxed()),
+            ("stalls", leadership.clone().watch_stalls().boxed()),
+            ("peer-metrics", self.membership.clone().measure_others().boxed()),
+            ("backpressure", backpressure::control(self.clone()).boxed()),
+        ];
+        tasks.extend(of_backend);
+        if local.settings.lease_checkpoints {
+            tasks.push(("lease-checkpoints", lessor.run_checkpoints(proposer.clone()).boxed()));
         }
-        if !settings.is_in_memory {
-            running.also(Workers::Tasks.spawn("scrub", scrub::run(self.local.clone(), stop.clone()))?);
+        let workers = local.environment.workers;
+        let mut running = vec![
+            workers.spawn("compaction", compactor.clone().run(stop.clone()))?,
+            workers.spawn("checkpoints", checkpoints::run(local.clone(), backend.clone(), received, stop.clone()))?,
+        ];
+        for (name, task) in tasks {
+            running.push(Workers::Tasks.spawn(name, until_stopped(task, stop.clone()))?);
         }
-        if settings.history_retention.is_some() {
-            running.also(workers.spawn("archive", self.history.clone().run_archiver(compacted, stop.clone()))?);
+        if !local.settings.is_in_memory {
+            // This task must not be dropped, or a step on another thread would keep the engine open after the stop.
+            running.push(Workers::Tasks.spawn("scrub", scrub::run(local.clone(), stop.clone()))?);
         }
-        if settings.lease_checkpoints {
-            let checkpoints = lessor.run_checkpoints(proposer.clone(), stop.clone());
-            running.also(Workers::Tasks.spawn("lease-checkpoints", checkpoints)?);
+        if local.settings.history_retention.is_some() {
+            let archiving = self.history.clone().run_archiver(compacted);
+            running.push(workers.spawn("archive", until_stopped(archiving, stop.clone()))?);
         }
         Ok(running)
+    }
+}
+
+/// Runs a task until `stop`. Unlike `run_until_cancelled`, this never polls the task after that, so it doesn't take the
+/// end of the driver for a failure.
+async fn until_stopped(task: impl Future<Output = ()>, stop: CancellationToken) {
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        () = task => {}
     }
 }
 

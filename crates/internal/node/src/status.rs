@@ -26,7 +26,7 @@ impl From<ProposeError> for Status {
             ProposeError::Halted(Halt::Journal(_)) => EtcdError::Stopped.into(),
             ProposeError::Halted(Halt::Entry(error)) => Status::data_loss(error.to_string()),
             ProposeError::Halted(Halt::Damaged(_)) => Status::new(Integrity::REFUSAL.0, Integrity::REFUSAL.1),
-            ProposeError::Halted(Halt::Internal(_)) | ProposeError::Internal => Status::internal(error.to_string()),
+            ProposeError::Halted(Halt::Internal(_)) | ProposeError::Internal => internal(error),
         }
     }
 }
@@ -43,8 +43,13 @@ pub fn store_status(error: Error) -> Status {
             Status::data_loss(error.to_string())
         }
         // A retry would fail in the same way, so the operator has to act.
-        error => Status::internal(error.to_string()),
+        error => internal(error),
     }
+}
+
+/// Returns the status for a failure that the caller can do nothing about.
+pub(crate) fn internal(error: impl ToString) -> Status {
+    Status::internal(error.to_string())
 }
 
 /// Returns the status for a log that can't continue.
@@ -58,6 +63,6 @@ fn of_log(error: &ReplicaError) -> Status {
             Status::data_loss(error.to_string())
         }
         // A retry would fail in the same way, so the operator has to act.
-        error => Status::internal(error.to_string()),
+        error => internal(error),
     }
 }

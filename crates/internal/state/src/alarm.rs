@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, PutReque
 use stentor_proto::storagepb::log_entry::Op;
 
 use crate::Answer;
-use crate::tables::{Group, rows};
+use crate::tables::{Group, load_rows};
 
 /// Prefix of the keys of alarm records.
 pub(crate) const PREFIX: &[u8] = b"alarm/";
@@ -18,6 +18,12 @@ pub(crate) const PREFIX: &[u8] = b"alarm/";
 /// Maximum size in bytes of a put that may overwrite a key while the NOSPACE alarm is raised. Kubernetes has to write a
 /// small key before it can compact.
 pub const SMALL_OVERWRITE_BYTES: usize = 1024;
+
+/// Returns whether a put is small enough to overwrite a key although the quota is exhausted.
+pub fn is_small_put(put: &PutRequest) -> bool {
+    // A put with `ignore_value` writes the existing value again, which may be large.
+    !put.ignore_value && put.key.len() + put.value.len() <= SMALL_OVERWRITE_BYTES
+}
 
 /// Kind of an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -108,11 +114,7 @@ impl Alarms {
 }
 
 fn needs_space(group: &Group<'_>, op: &Op) -> bool {
-    let needs_space = |put: &PutRequest| {
-        // A put with `ignore_value` writes the existing value again, which may be large.
-        let is_small = !put.ignore_value && put.key.len() + put.value.len() <= SMALL_OVERWRITE_BYTES;
-        !(is_small && group.contains(&put.key))
-    };
+    let needs_space = |put: &PutRequest| !(is_small_put(put) && group.contains(&put.key));
     match op {
         Op::Put(put) => needs_space(put),
         Op::Txn(txn) => txn::any_put(txn, &needs_space),
@@ -124,31 +126,17 @@ fn needs_space(group: &Group<'_>, op: &Op) -> bool {
 impl Alarm {
     /// Returns the key of the alarm's record, which has no value.
     fn to_key(self) -> Vec<u8> {
-        let kind = match self.kind {
-            AlarmKind::NoSpace => 1,
-            AlarmKind::Corrupt => 2,
-        };
-        [PREFIX, &self.member_id.to_be_bytes(), &[kind]].concat()
-    }
-
-    fn from_key(key: &[u8]) -> Option<Alarm> {
-        let (member_id, kind) = key.strip_prefix(PREFIX)?.split_first_chunk::<8>()?;
-        let kind = match kind {
-            [1] => AlarmKind::NoSpace,
-            [2] => AlarmKind::Corrupt,
-            _ => return None,
-        };
-        Some(Alarm { member_id: u64::from_be_bytes(*member_id), kind })
+        [PREFIX, &self.member_id.to_be_bytes(), &[self.kind.to_wire() as u8]].concat()
     }
 }
 
 pub(crate) fn load(engine: &dyn Engine) -> Result<Alarms, Error> {
     let mut alarms = Alarms::default();
-    for row in rows(engine, PREFIX)? {
-        let (key, _) = row?;
-        let bad = || Error::inconsistent(format!("alarm record {}", key.escape_ascii()));
-        alarms.0.insert(Alarm::from_key(&key).ok_or_else(bad)?);
-    }
+    load_rows(engine, PREFIX, "alarm", |key, _| {
+        let (member_id, &[kind]) = key.split_first_chunk()? else { return None };
+        alarms.0.insert(Alarm { member_id: u64::from_be_bytes(*member_id), kind: AlarmKind::of(kind.into())? });
+        Some(())
+    })?;
     Ok(alarms)
 }
 
@@ -168,23 +156,19 @@ pub(crate) fn pass_on(group: &mut Group<'_>) {
 pub(crate) fn change(group: &mut Group<'_>, request: &AlarmRequest) -> Answer {
     let alarms = &mut group.extension.alarms;
     let alarm = AlarmKind::of(request.alarm).map(|kind| Alarm { member_id: request.member_id, kind });
-    let changed = match (request.action(), alarm) {
-        (AlarmAction::Get, _) => return Answer::Alarm(alarms.select(request)),
+    Answer::Alarm(match (request.action(), alarm) {
+        (AlarmAction::Get, _) => alarms.select(request),
         (AlarmAction::Activate, Some(alarm)) => {
             if alarms.0.insert(alarm) {
                 group.put_record(alarm.to_key(), &[][..]);
             }
-            Some(alarm)
+            vec![alarm]
         }
-        (AlarmAction::Deactivate, Some(alarm)) => {
-            let was_raised = alarms.0.remove(&alarm);
-            if was_raised {
-                group.delete_record(alarm.to_key());
-            }
-            Some(alarm).filter(|_| was_raised)
+        (AlarmAction::Deactivate, Some(alarm)) if alarms.0.remove(&alarm) => {
+            group.delete_record(alarm.to_key());
+            vec![alarm]
         }
-        // A request without a kind has no effect.
-        (AlarmAction::Activate | AlarmAction::Deactivate, None) => None,
-    };
-    Answer::Alarm(changed.into_iter().collect())
+        // The request has no kind, or its alarm wasn't raised.
+        _ => Vec::new(),
+    })
 }

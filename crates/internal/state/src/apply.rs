@@ -5,13 +5,15 @@ use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 
 use crate::auth::{Caller, Request};
 use crate::tables::Group;
-use crate::{Answer, Outcome};
+use crate::{Answer, Input, Outcome};
 
 /// Evaluates one entry. Refusing an entry is a valid outcome: the entry then has no effect. After an error, the whole
 /// group must be discarded.
 ///
 /// Key-value pairs that only the answer needs are read later, or not at all if no caller awaits the answer.
-pub(crate) fn evaluate(group: &mut Group<'_>, entry: &LogEntry, is_awaited: bool) -> Result<Outcome, Error> {
+pub(crate) fn evaluate(group: &mut Group<'_>, input: &dyn Input) -> Result<Outcome, Error> {
+    let entry: &LogEntry = input.entry();
+    let is_awaited = input.is_awaited();
     let Some(op) = &entry.op else {
         // Every member ignores this entry, for example because its proposer was no longer the leader.
         return Ok(Ok(Answer::Nothing));

@@ -6,9 +6,7 @@
 use std::sync::Arc;
 
 use prost::Message as _;
-use stentor_mvcc::Error;
-use stentor_mvcc::engine::{Engine, Family};
-use stentor_proto::storagepb::{ClockJump, ClockJumps};
+use stentor_proto::storagepb::ClockJump;
 
 use crate::Answer;
 use crate::tables::Group;
@@ -18,11 +16,6 @@ pub(crate) const KEY: &[u8] = b"clock";
 
 /// Maximum number of jumps that are kept.
 const MAX_JUMPS: usize = 64;
-
-pub(crate) fn load(engine: &dyn Engine) -> Result<ClockJumps, Error> {
-    let stored = engine.get(Family::Meta, KEY)?.unwrap_or_default();
-    ClockJumps::decode(stored).map_err(|e| Error::inconsistent(format!("record {}: {e}", KEY.escape_ascii())))
-}
 
 /// Records a jump, and lets the times of changes continue from there.
 pub(crate) fn jump(group: &mut Group<'_>, jump: ClockJump) -> Answer {

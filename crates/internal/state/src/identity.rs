@@ -6,6 +6,7 @@ use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
 use stentor_proto::storagepb::Identity;
 
 use crate::Store;
+use crate::tables::load_record;
 
 pub(crate) const KEY: &[u8] = b"identity";
 
@@ -14,9 +15,7 @@ pub(crate) const KEY: &[u8] = b"identity";
 /// # Errors
 /// Fails if the storage engine fails, or if a record can't be read.
 pub fn identity(engine: &dyn Engine) -> Result<Option<Identity>, Error> {
-    let stored = engine.get(Family::Meta, KEY)?;
-    let identity = stored.map(Identity::decode).transpose();
-    identity.map_err(|e| Error::inconsistent(format!("record {}: {e}", KEY.escape_ascii())))
+    load_record(engine, KEY)
 }
 
 /// Stores the identity of cluster and member in an engine, which may be empty.

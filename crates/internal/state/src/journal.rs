@@ -5,8 +5,8 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::Engine;
 use stentor_proto::storagepb::JournalCursor;
 
-use crate::tables::Group;
-use crate::{Answer, View, lineage};
+use crate::tables::{Group, load_record};
+use crate::{Answer, View};
 
 /// Key of the record. Snapshots for members contain it, but backups don't.
 pub(crate) const KEY: &[u8] = b"journal";
@@ -16,7 +16,7 @@ pub(crate) const KEY: &[u8] = b"journal";
 /// # Errors
 /// Fails if the storage engine fails, or if the record can't be read.
 pub fn journal_cursor(engine: &dyn Engine) -> Result<Option<JournalCursor>, Error> {
-    lineage::record(engine, KEY)
+    load_record(engine, KEY)
 }
 
 impl View {

@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{LeaseCheckpoint, LeaseGrantRequest};
 use stentor_proto::storagepb::LeaseRecord;
 
 use crate::Answer;
-use crate::tables::{Group, rows};
+use crate::tables::{Group, load_rows};
 
 /// Prefix of the keys of lease records.
 pub(crate) const PREFIX: &[u8] = b"lease/";
@@ -87,11 +87,9 @@ impl Leases {
 
 pub(crate) fn load(engine: &dyn Engine) -> Result<Leases, Error> {
     let mut leases = Leases::default();
-    for row in rows(engine, PREFIX)? {
-        let (key, value) = row?;
-        let bad = || Error::inconsistent(format!("lease record {}", key.escape_ascii()));
-        let record = LeaseRecord::decode(value).map_err(|_| bad())?;
-        let id = LeaseId::new(record.id).ok_or_else(bad)?;
+    load_rows(engine, PREFIX, "lease", |_, value| {
+        let record = LeaseRecord::decode(value).ok()?;
+        let id = LeaseId::new(record.id)?;
         leases.by_id.insert_mut(
             id,
             Lease { ttl_seconds: record.ttl_seconds, remaining_seconds: remaining(record.remaining_seconds) },
@@ -99,7 +97,8 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Leases, Error> {
         if record.inherited {
             leases.inherited.insert_mut(id);
         }
-    }
+        Some(())
+    })?;
     Ok(leases)
 }
 

@@ -56,7 +56,7 @@ mod tables;
 pub mod version;
 mod view;
 
-pub use alarm::{Alarm, AlarmKind, SMALL_OVERWRITE_BYTES};
+pub use alarm::{Alarm, AlarmKind, SMALL_OVERWRITE_BYTES, is_small_put};
 pub use answer::{Answer, Outcome};
 pub use auth::{Auth, Caller};
 pub use identity::{identity, set_identity};

@@ -15,7 +15,7 @@ use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, ForkRecord, LineageRecord, MemberRecord};
 
-use crate::tables::Group;
+use crate::tables::{Group, load_record};
 use crate::{Answer, Store, View};
 
 /// Key of the lineage's record. Snapshots between members contain it, but backups don't.
@@ -37,17 +37,12 @@ const REVISIONS_PER_MS: u64 = 100;
 /// Highest revision that a time stands for, so that no clock can use up the revisions.
 const HIGHEST_BY_TIME: u64 = 1 << 62;
 
-pub(crate) fn record<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> Result<Option<M>, Error> {
-    let stored = engine.get(Family::Meta, key)?.map(M::decode).transpose();
-    stored.map_err(|e| Error::inconsistent(format!("record {}: {e}", key.escape_ascii())))
-}
-
 /// Returns the lineage of the store in an engine. Its id is 0 if it has not begun.
 ///
 /// # Errors
 /// Fails if the storage engine fails, or if a record can't be read.
 pub fn lineage(engine: &dyn Engine) -> Result<LineageRecord, Error> {
-    Ok(record(engine, KEY)?.unwrap_or_default())
+    Ok(load_record(engine, KEY)?.unwrap_or_default())
 }
 
 /// Like [`Store::mark_restored`], for a store that isn't open.
@@ -59,10 +54,6 @@ pub fn mark_restored(engine: &dyn Engine, restore_id: u64, needs_bump: bool) -> 
     batch.put(Family::Meta, KEY, LineageRecord { restore_id, needs_bump, ..LineageRecord::default() }.encode_to_vec());
     engine.write(batch, Durability::Synced)?;
     Ok(engine.flush()?)
-}
-
-pub(crate) fn load_fork(engine: &dyn Engine) -> Result<Option<ForkRecord>, Error> {
-    record(engine, FORK_KEY)
 }
 
 impl View {

@@ -11,7 +11,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord};
 
-use crate::tables::{Group, rows};
+use crate::tables::{Group, load_rows};
 use crate::{Answer, Store, Tables, alarm, lineage, version};
 
 /// Prefix of the keys of member records.
@@ -125,42 +125,47 @@ impl Members {
 
     /// Applies a checked change. Returns the id of the changed member, and its new state unless it was removed.
     fn apply(&mut self, change: &Change) -> Result<(u64, Option<&MemberRecord>), Error> {
-        let id = match change {
-            Change::Add(member) | Change::UpdatePeerUrls(member) | Change::Publish(member) => member.id,
-            Change::Remove(id) | Change::Promote(id) => *id,
-            Change::Arrive(member) => {
-                return Ok((member.id, Some(self.by_id.entry(member.id).or_insert(member.clone()))));
+        let member = match change {
+            Change::Add(new) | Change::Arrive(new) => self.by_id.entry(new.id).or_insert(new.clone()),
+            Change::Remove(id) => {
+                self.checked(*id)?;
+                self.by_id.remove(id);
+                self.removed.insert(*id);
+                return Ok((*id, None));
             }
             Change::Depart(id) => {
                 // The id isn't recorded, since each run on a journal has a new one.
                 self.by_id.remove(id);
                 return Ok((*id, None));
             }
-        };
-        if let Change::Add(member) = change {
-            self.by_id.insert(id, member.clone());
-        }
-        let missing =
-            || Error::bug(format!("the membership change of {id:x} was checked, but there is no such member"));
-        if let Change::Remove(_) = change {
-            self.by_id.remove(&id).ok_or_else(missing)?;
-            self.removed.insert(id);
-            return Ok((id, None));
-        }
-        let member = self.by_id.get_mut(&id).ok_or_else(missing)?;
-        match change {
-            Change::Add(_) | Change::Remove(_) | Change::Arrive(_) | Change::Depart(_) => {}
-            Change::Promote(_) => member.is_learner = false,
-            Change::UpdatePeerUrls(new) => member.peer_urls.clone_from(&new.peer_urls),
+            Change::Promote(id) => {
+                let member = self.checked(*id)?;
+                member.is_learner = false;
+                member
+            }
+            Change::UpdatePeerUrls(new) => {
+                let member = self.checked(new.id)?;
+                member.peer_urls.clone_from(&new.peer_urls);
+                member
+            }
             Change::Publish(new) => {
+                let member = self.checked(new.id)?;
                 member.name.clone_from(&new.name);
                 member.client_urls.clone_from(&new.client_urls);
                 member.version = new.version;
                 // Proposals may overtake each other, and members take a decrease for another history.
                 member.held_index = member.held_index.max(new.held_index);
+                member
             }
-        }
-        Ok((id, Some(member)))
+        };
+        Ok((member.id, Some(member)))
+    }
+
+    /// Returns a member that [`Members::check`] has found.
+    fn checked(&mut self, id: u64) -> Result<&mut MemberRecord, Error> {
+        let missing =
+            || Error::bug(format!("the membership change of {id:x} was checked, but there is no such member"));
+        self.by_id.get_mut(&id).ok_or_else(missing)
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
@@ -174,18 +179,16 @@ impl Members {
 /// # Errors
 /// Fails if the storage engine fails, or if a record can't be read.
 pub fn members(engine: &dyn Engine) -> Result<Members, Error> {
-    let bad = |key: &[u8]| Error::inconsistent(format!("member record {}", key.escape_ascii()));
     let mut members = Members::default();
-    for row in rows(engine, PREFIX)? {
-        let (key, value) = row?;
-        let member = MemberRecord::decode(value).map_err(|_| bad(&key))?;
+    load_rows(engine, PREFIX, "member", |_, value| {
+        let member = MemberRecord::decode(value).ok()?;
         members.by_id.insert(member.id, member);
-    }
-    for row in rows(engine, REMOVED_PREFIX)? {
-        let (key, _) = row?;
-        let id = key.strip_prefix(REMOVED_PREFIX).and_then(|id| id.try_into().ok()).ok_or_else(|| bad(&key))?;
-        members.removed.insert(u64::from_be_bytes(id));
-    }
+        Some(())
+    })?;
+    load_rows(engine, REMOVED_PREFIX, "member", |id, _| {
+        members.removed.insert(u64::from_be_bytes(id.try_into().ok()?));
+        Some(())
+    })?;
     Ok(members)
 }
 

@@ -7,6 +7,7 @@ use stentor_mvcc::snapshot::{self, RecordAction, RestoreError, Restored, Snapsho
 use stentor_mvcc::{Error, LogPosition};
 
 pub use crate::table_rows::TableRows;
+use crate::tables::Purpose;
 use crate::{Store, View, alarm, identity, lineage, version};
 
 impl Store {
@@ -16,7 +17,7 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn snapshot(&self, server_version: &str) -> Result<SnapshotReader, Error> {
         let view = self.view();
-        self.mvcc().snapshot_with(server_version, &view, view.tables().records(false))
+        self.mvcc().snapshot_with(server_version, &view, view.tables().records(Purpose::Backup))
     }
 
     /// Like [`Store::snapshot`], but includes the members of the cluster, for sending the snapshot to a member. Also
@@ -27,7 +28,7 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn member_snapshot(&self, server_version: &str) -> Result<(View, SnapshotReader), Error> {
         let view = self.view();
-        let snapshot = self.mvcc().snapshot_with(server_version, &view, view.tables().records(true))?;
+        let snapshot = self.mvcc().snapshot_with(server_version, &view, view.tables().records(Purpose::Member))?;
         Ok((view, snapshot))
     }
 }

@@ -2,11 +2,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use stentor_mvcc::engine::Engine;
-use stentor_mvcc::{Error, LogPosition, Options, check, work};
+use stentor_mvcc::{Error, LogPosition, Options, work};
 use stentor_proto::Revision;
-use stentor_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
-};
+use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::storagepb::{LogEntry, PromotionRecord, log_entry::Op};
 
 use crate::apply::evaluate;
@@ -45,7 +43,6 @@ impl Input for &LogEntry {
 /// from any thread. Methods that write or read from disk block.
 pub struct Store {
     mvcc: Arc<stentor_mvcc::Store<Tables>>,
-    max_txn_ops: usize,
     /// Highest cluster version at which entries are applied.
     supported_version: u32,
 }
@@ -83,8 +80,7 @@ impl Store {
     pub fn open_supporting(engine: Arc<dyn Engine>, options: Options, supported_version: u32) -> Result<Store, Error> {
         // This comes first, since the records of a newer version may look damaged.
         version::check(version::of(&*engine)?, supported_version)?;
-        let max_txn_ops = options.max_txn_ops;
-        Ok(Store { mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?), max_txn_ops, supported_version })
+        Ok(Store { mvcc: Arc::new(stentor_mvcc::Store::open_with(engine, options)?), supported_version })
     }
 
     /// Returns the underlying store, for example to observe its changes. Write to it only by applying entries.
@@ -146,7 +142,7 @@ impl Store {
         let outcomes = self.mvcc.write(|group| {
             group.applied = last;
             let apply = |mut input: I| {
-                let (outcome, work) = work::measure(|| evaluate(group, input.entry(), input.is_awaited()));
+                let (outcome, work) = work::measure(|| evaluate(group, &input));
                 let outcome = outcome?;
                 input.set_work(work);
                 // Only a member that was downgraded while the last one was upgraded can be left behind.
@@ -169,62 +165,18 @@ impl Store {
         let answering = self.mvcc.answer_guard();
         let outcome = self.mvcc.write(|group| {
             group.applied.index += 1;
-            evaluate(group, &entry, true)
+            evaluate(group, &&entry)
         });
         drop(answering);
         outcome??.read()
     }
 
-    /// Puts a key without a log; see [`Store::execute`].
-    ///
-    /// # Errors
-    /// Returns the errors of [`check::put`] and [`Store::execute`].
-    pub fn put(&self, request: PutRequest) -> Result<PutResponse, Error> {
-        check::put(&request)?;
-        match self.execute(Op::Put(request))? {
-            Answer::Put(response) => Ok(response.into_known()),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Deletes a key or a range without a log; see [`Store::execute`].
-    ///
-    /// # Errors
-    /// Returns the errors of [`check::delete_range`] and [`Store::execute`].
-    pub fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
-        check::delete_range(&request)?;
-        match self.execute(Op::DeleteRange(request))? {
-            Answer::DeleteRange(response) => Ok(response.into_known()),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Runs a transaction without a log; see [`Store::execute`].
-    ///
-    /// # Errors
-    /// Returns the errors of [`check::txn`] and [`Store::execute`].
-    pub fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
-        check::txn(&request, self.max_txn_ops)?;
-        match self.execute(Op::Txn(request))? {
-            Answer::Txn(response) => Ok(response.into_known()),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Compacts history without a log; see [`Store::execute`]. Returns the newest revision.
+    /// Compacts history without a log; see [`Store::execute`].
     ///
     /// # Errors
     /// Returns the errors of [`Store::execute`].
-    pub fn compact(&self, revision: Revision) -> Result<Revision, Error> {
+    pub fn compact(&self, revision: Revision) -> Result<(), Error> {
         let request = CompactionRequest { revision: revision.get(), ..CompactionRequest::default() };
-        match self.execute(Op::Compact(request))? {
-            Answer::Compact(revision) => Ok(revision),
-            other => Err(unexpected(&other)),
-        }
+        self.execute(Op::Compact(request)).map(drop)
     }
-}
-
-#[cold]
-fn unexpected(answer: &Answer) -> Error {
-    Error::bug(format!("an operation was answered as another: {answer:?}"))
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message as _;
-use stentor_mvcc::engine::{Engine, EngineError, Family, Read};
+use prost::Message;
+use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::{Error, Extension, LeaseId};
 use stentor_proto::storagepb::{ClockJumps, ForkRecord, JournalCursor, LineageRecord, PromotionRecord};
 
@@ -34,26 +34,33 @@ pub struct Tables {
 /// Entries that are committed together.
 pub(crate) type Group<'a> = stentor_mvcc::Group<'a, Tables>;
 
+/// The purpose of a snapshot.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Purpose {
+    /// Begins another cluster, so it lacks all that belongs to this one.
+    Backup,
+    /// Brings a member of this cluster up to date.
+    Member,
+}
+
 impl Tables {
     /// Returns all rows as records for a snapshot.
-    pub(crate) fn records(&self, with_members: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let members = with_members.then(|| self.members.records());
-        let members = members.into_iter().flatten();
-        let relay = self.is_relay.then(|| (relayed::KEY.to_vec(), Vec::new()));
-        let tables =
-            self.leases.records(with_members).chain(self.alarms.records()).chain(members).chain(self.auth.records());
-        let clock = (!self.clock.jumps.is_empty()).then(|| (clock::KEY.to_vec(), self.clock.encode_to_vec()));
-        // Like the members, a promotion belongs to one cluster.
-        let promotion = (with_members && self.promotion != PromotionRecord::default())
-            .then(|| (promotion::KEY.to_vec(), self.promotion.encode_to_vec()));
-        let lineage = (with_members && self.lineage != LineageRecord::default())
-            .then(|| (lineage::KEY.to_vec(), self.lineage.encode_to_vec()));
-        let journal =
-            self.journal.filter(|_| with_members).map(|cursor| (journal::KEY.to_vec(), cursor.encode_to_vec()));
-        // Backups have the version too, since their records may need it.
-        let version =
-            (self.version != version::FIRST).then(|| (version::KEY.to_vec(), self.version.to_be_bytes().to_vec()));
-        tables.chain(clock).chain(relay).chain(promotion).chain(lineage).chain(journal).chain(version).collect()
+    pub(crate) fn records(&self, purpose: Purpose) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let is_for_member = purpose == Purpose::Member;
+        let members = self.members.records().filter(|_| is_for_member);
+        let rows = self.leases.records(is_for_member).chain(self.alarms.records()).chain(members);
+        let singles = [
+            (clock::KEY, self.clock.encode_to_vec(), !self.clock.jumps.is_empty()),
+            (relayed::KEY, Vec::new(), self.is_relay),
+            (promotion::KEY, self.promotion.encode_to_vec(), is_for_member && self.promotion != Default::default()),
+            (lineage::KEY, self.lineage.encode_to_vec(), is_for_member && self.lineage != Default::default()),
+            (journal::KEY, self.journal.unwrap_or_default().encode_to_vec(), is_for_member && self.journal.is_some()),
+            // Backups have the version too, since their records may need it.
+            (version::KEY, self.version.to_be_bytes().to_vec(), self.version != version::FIRST),
+        ];
+        let singles =
+            singles.into_iter().filter_map(|(key, value, is_included)| is_included.then(|| (key.to_vec(), value)));
+        rows.chain(self.auth.records()).chain(singles).collect()
     }
 }
 
@@ -65,11 +72,11 @@ impl Extension for Tables {
             alarms: alarm::load(engine)?,
             members: Arc::new(member::members(engine)?),
             auth: Arc::new(auth::load(engine)?),
-            clock: Arc::new(clock::load(engine)?),
+            clock: Arc::new(load_record(engine, clock::KEY)?.unwrap_or_default()),
             is_relay: relayed::load(engine)?,
             promotion: promotion::load(engine)?,
             lineage: lineage::lineage(engine)?,
-            fork: lineage::load_fork(engine)?,
+            fork: load_record(engine, lineage::FORK_KEY)?,
             journal: journal::journal_cursor(engine)?,
             version: version::of(engine)?,
         })
@@ -80,11 +87,24 @@ impl Extension for Tables {
     }
 }
 
-/// Iterates over the records of the table with this key prefix.
-pub(crate) fn rows<'a>(
-    engine: &'a (impl Read + ?Sized),
-    prefix: &'static [u8],
-) -> Result<impl Iterator<Item = Result<(Bytes, Bytes), EngineError>> + 'a, EngineError> {
-    let rows = engine.scan(Family::Meta, prefix, None)?;
-    Ok(rows.take_while(move |row| !matches!(row, Ok((key, _)) if !key.starts_with(prefix))))
+/// Passes each record with this key prefix to `add`, which gets the rest of the key and the value, and returns `None` if
+/// they are invalid. `kind` names the table in that error.
+pub(crate) fn load_rows(
+    engine: &dyn Engine,
+    prefix: &[u8],
+    kind: &str,
+    mut add: impl FnMut(&[u8], Bytes) -> Option<()>,
+) -> Result<(), Error> {
+    for row in engine.scan(Family::Meta, prefix, None)? {
+        let (key, value) = row?;
+        let Some(name) = key.strip_prefix(prefix) else { break };
+        add(name, value).ok_or_else(|| Error::inconsistent(format!("{kind} record {}", key.escape_ascii())))?;
+    }
+    Ok(())
+}
+
+/// Reads the record with this key, if there is one.
+pub(crate) fn load_record<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> Result<Option<M>, Error> {
+    let stored = engine.get(Family::Meta, key)?.map(M::decode).transpose();
+    stored.map_err(|e| Error::inconsistent(format!("record {}: {e}", key.escape_ascii())))
 }

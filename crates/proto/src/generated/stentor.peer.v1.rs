@@ -2,45 +2,56 @@
 /// A call that works with Raft and with a journal. There it travels as a letter, and has no `sender`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerCall {
-    #[prost(oneof = "peer_call::Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(message, optional, tag = "1")]
+    pub sender: ::core::option::Option<Sender>,
+    #[prost(oneof = "peer_call::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub request: ::core::option::Option<peer_call::Request>,
 }
 /// Nested message and enum types in `PeerCall`.
 pub mod peer_call {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Request {
-        #[prost(message, tag = "1")]
-        Members(super::MembersRequest),
         #[prost(message, tag = "2")]
-        RenewLeases(super::RenewLeasesRequest),
+        Members(super::MembersRequest),
+        /// Renews leases. Only the leader serves it.
         #[prost(message, tag = "3")]
-        LeaseTimeLeft(super::LeaseTimeLeftRequest),
-        #[prost(message, tag = "4")]
-        Progress(super::ProgressRequest),
+        RenewLeases(super::LeaseIds),
+        /// Returns the remaining time of the lease with this id. Only the leader serves it.
+        #[prost(int64, tag = "4")]
+        LeaseTimeLeft(i64),
+        /// Returns the progress of the other members. Only the leader serves it.
         #[prost(message, tag = "5")]
-        Checksum(super::ChecksumRequest),
-        #[prost(message, tag = "6")]
-        Suspect(super::SuspectRequest),
+        Progress(super::Empty),
+        /// Returns the running checksum after the entry at this index. The receiver waits some time until it has applied that.
+        #[prost(uint64, tag = "6")]
+        Checksum(u64),
+        /// Tells a member that its hash differs from that of the majority. It then compares the hashes by itself.
         #[prost(message, tag = "7")]
-        HashKv(super::HashKvRequest),
+        Suspect(super::Empty),
+        /// Returns the hash of history up to a revision, to compare members.
         #[prost(message, tag = "8")]
-        ReachesSource(super::ReachesSourceRequest),
+        HashKv(super::HashKvRequest),
+        /// Returns whether the member reaches its source, and which leases it renews there. A promotion checks this.
         #[prost(message, tag = "9")]
-        Ask(super::AskRequest),
-        #[prost(message, tag = "10")]
-        SlowDown(super::SlowDownRequest),
+        ReachesSource(super::Empty),
+        /// Returns the answer to an encoded Question about what only the receiver knows, such as its watchers.
+        #[prost(bytes, tag = "10")]
+        Ask(::prost::bytes::Bytes),
+        /// Asks for at most so many revisions per second in the whole cluster. It is repeated while the sender falls behind.
+        #[prost(uint64, tag = "11")]
+        SlowDown(u64),
     }
 }
 /// Result of a PeerCall.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerReply {
-    /// gRPC status of a failure
+    /// in a letter, the gRPC status of a failure
     #[prost(int32, tag = "14")]
     pub code: i32,
     #[prost(string, tag = "15")]
     pub message: ::prost::alloc::string::String,
     /// missing if the call has failed
-    #[prost(oneof = "peer_reply::Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "peer_reply::Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub response: ::core::option::Option<peer_reply::Response>,
 }
 /// Nested message and enum types in `PeerReply`.
@@ -52,24 +63,25 @@ pub mod peer_reply {
         Members(super::MembersResponse),
         #[prost(message, tag = "2")]
         RenewLeases(super::RenewLeasesResponse),
-        #[prost(message, tag = "3")]
-        LeaseTimeLeft(super::LeaseTimeLeftResponse),
+        /// in milliseconds; -1 if there is no such lease
+        #[prost(int64, tag = "3")]
+        LeaseTimeLeft(i64),
         #[prost(message, tag = "4")]
         Progress(super::ProgressResponse),
         #[prost(message, tag = "5")]
         Checksum(super::ChecksumResponse),
         #[prost(message, tag = "6")]
-        Suspect(super::SuspectResponse),
+        Done(super::Empty),
         #[prost(message, tag = "7")]
         HashKv(super::HashKvResponse),
         #[prost(message, tag = "8")]
         ReachesSource(super::ReachesSourceResponse),
-        #[prost(message, tag = "9")]
-        Ask(super::AskResponse),
-        #[prost(message, tag = "10")]
-        SlowDown(super::SlowDownResponse),
+        #[prost(bytes, tag = "9")]
+        Ask(::prost::bytes::Bytes),
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Empty {}
 /// What a member on a journal tells the others with each exchange.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Vitals {
@@ -271,43 +283,10 @@ pub struct LogMark {
     pub checksum: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenewLeasesRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
-    #[prost(int64, repeated, tag = "2")]
-    pub ids: ::prost::alloc::vec::Vec<i64>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewLeasesResponse {
     /// one for each id, in seconds; 0 if there is no such lease
     #[prost(int64, repeated, tag = "1")]
     pub ttls: ::prost::alloc::vec::Vec<i64>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LeaseTimeLeftRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
-    #[prost(int64, tag = "2")]
-    pub id: i64,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LeaseTimeLeftResponse {
-    /// -1 if there is no such lease
-    #[prost(int64, tag = "1")]
-    pub milliseconds: i64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AskRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
-    /// an encoded Question
-    #[prost(bytes = "bytes", tag = "2")]
-    pub question: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AskResponse {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub answer: ::prost::bytes::Bytes,
 }
 /// What a member asks another one for a response about the whole cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -368,11 +347,6 @@ pub struct LeaseTimes {
     #[prost(uint64, repeated, tag = "1")]
     pub remaining_ms: ::prost::alloc::vec::Vec<u64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProgressRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
-}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProgressResponse {
     /// commit index
@@ -394,35 +368,18 @@ pub struct FollowerProgress {
     pub recent: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChecksumRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
-    /// the receiver waits some time until it has applied this entry
-    #[prost(uint64, tag = "2")]
-    pub index: u64,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChecksumResponse {
     /// missing if the entry is not applied yet, or was applied too long ago
     #[prost(fixed64, optional, tag = "1")]
     pub checksum: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SuspectRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SuspectResponse {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashKvRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
     /// revision up to which history is hashed
-    #[prost(int64, tag = "2")]
+    #[prost(int64, tag = "1")]
     pub revision: i64,
     /// last entry that the sender had applied at that revision; the receiver waits some time until it has applied it, too
-    #[prost(uint64, tag = "3")]
+    #[prost(uint64, tag = "2")]
     pub applied: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -543,11 +500,6 @@ pub struct RaftSnapshot {
     #[prost(uint64, repeated, tag = "4")]
     pub learners: ::prost::alloc::vec::Vec<u64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReachesSourceRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReachesSourceResponse {
     /// true if the source has answered the last periodic call
@@ -557,16 +509,6 @@ pub struct ReachesSourceResponse {
     #[prost(int64, repeated, tag = "16")]
     pub forwarded_leases: ::prost::alloc::vec::Vec<i64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SlowDownRequest {
-    #[prost(message, optional, tag = "1")]
-    pub sender: ::core::option::Option<Sender>,
-    /// rate of the whole cluster at which the sender would catch up
-    #[prost(uint64, tag = "2")]
-    pub revisions_per_second: u64,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SlowDownResponse {}
 /// Generated client implementations.
 #[cfg(feature = "client")]
 pub mod peer_client {
@@ -761,14 +703,11 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Members"));
             self.inner.unary(req, path, codec).await
         }
-        /// Renews leases. Only the leader serves it.
-        pub async fn renew_leases(
+        /// Makes one of the calls that members on a journal make too.
+        pub async fn call(
             &mut self,
-            request: impl tonic::IntoRequest<super::RenewLeasesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RenewLeasesResponse>,
-            tonic::Status,
-        > {
+            request: impl tonic::IntoRequest<super::PeerCall>,
+        ) -> std::result::Result<tonic::Response<super::PeerReply>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -779,158 +718,10 @@ pub mod peer_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/RenewLeases",
+                "/stentor.peer.v1.Peer/Call",
             );
             let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "RenewLeases"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the remaining time of a lease. Only the leader serves it.
-        pub async fn lease_time_left(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LeaseTimeLeftRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::LeaseTimeLeftResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/LeaseTimeLeft",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "LeaseTimeLeft"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the progress of the other members. Only the leader serves it.
-        pub async fn progress(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ProgressRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ProgressResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/Progress",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Progress"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the running checksum after a log entry.
-        pub async fn checksum(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ChecksumRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChecksumResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/Checksum",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Checksum"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Tells a member that its hash differs from that of the majority. It then compares the hashes by itself.
-        pub async fn suspect(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SuspectRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SuspectResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/Suspect",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Suspect"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the hash of history up to a revision, to compare members.
-        pub async fn hash_kv(
-            &mut self,
-            request: impl tonic::IntoRequest<super::HashKvRequest>,
-        ) -> std::result::Result<tonic::Response<super::HashKvResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/HashKv",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "HashKv"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns whether the member reaches its source, and which leases it renews there. A promotion checks this.
-        pub async fn reaches_source(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReachesSourceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReachesSourceResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/ReachesSource",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "ReachesSource"));
+            req.extensions_mut().insert(GrpcMethod::new("stentor.peer.v1.Peer", "Call"));
             self.inner.unary(req, path, codec).await
         }
         /// Lets a member that has lost its data return under its id. Only the leader serves it, and only while that member
@@ -979,50 +770,6 @@ pub mod peer_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("stentor.peer.v1.Peer", "Witness"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns what only the receiver knows, such as its watchers.
-        pub async fn ask(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AskRequest>,
-        ) -> std::result::Result<tonic::Response<super::AskResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/stentor.peer.v1.Peer/Ask");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("stentor.peer.v1.Peer", "Ask"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Asks the receiver to admit fewer writes, because the sender falls behind. It is repeated while that lasts.
-        pub async fn slow_down(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SlowDownRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SlowDownResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.peer.v1.Peer/SlowDown",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.peer.v1.Peer", "SlowDown"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -1075,56 +822,11 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::MembersRequest>,
         ) -> std::result::Result<tonic::Response<super::MembersResponse>, tonic::Status>;
-        /// Renews leases. Only the leader serves it.
-        async fn renew_leases(
+        /// Makes one of the calls that members on a journal make too.
+        async fn call(
             &self,
-            request: tonic::Request<super::RenewLeasesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RenewLeasesResponse>,
-            tonic::Status,
-        >;
-        /// Returns the remaining time of a lease. Only the leader serves it.
-        async fn lease_time_left(
-            &self,
-            request: tonic::Request<super::LeaseTimeLeftRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::LeaseTimeLeftResponse>,
-            tonic::Status,
-        >;
-        /// Returns the progress of the other members. Only the leader serves it.
-        async fn progress(
-            &self,
-            request: tonic::Request<super::ProgressRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ProgressResponse>,
-            tonic::Status,
-        >;
-        /// Returns the running checksum after a log entry.
-        async fn checksum(
-            &self,
-            request: tonic::Request<super::ChecksumRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChecksumResponse>,
-            tonic::Status,
-        >;
-        /// Tells a member that its hash differs from that of the majority. It then compares the hashes by itself.
-        async fn suspect(
-            &self,
-            request: tonic::Request<super::SuspectRequest>,
-        ) -> std::result::Result<tonic::Response<super::SuspectResponse>, tonic::Status>;
-        /// Returns the hash of history up to a revision, to compare members.
-        async fn hash_kv(
-            &self,
-            request: tonic::Request<super::HashKvRequest>,
-        ) -> std::result::Result<tonic::Response<super::HashKvResponse>, tonic::Status>;
-        /// Returns whether the member reaches its source, and which leases it renews there. A promotion checks this.
-        async fn reaches_source(
-            &self,
-            request: tonic::Request<super::ReachesSourceRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReachesSourceResponse>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::PeerCall>,
+        ) -> std::result::Result<tonic::Response<super::PeerReply>, tonic::Status>;
         /// Lets a member that has lost its data return under its id. Only the leader serves it, and only while that member
         /// doesn't take part in the cluster.
         async fn rejoin(
@@ -1136,19 +838,6 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::WitnessRequest>,
         ) -> std::result::Result<tonic::Response<super::WitnessResponse>, tonic::Status>;
-        /// Returns what only the receiver knows, such as its watchers.
-        async fn ask(
-            &self,
-            request: tonic::Request<super::AskRequest>,
-        ) -> std::result::Result<tonic::Response<super::AskResponse>, tonic::Status>;
-        /// Asks the receiver to admit fewer writes, because the sender falls behind. It is repeated while that lasts.
-        async fn slow_down(
-            &self,
-            request: tonic::Request<super::SlowDownRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::SlowDownResponse>,
-            tonic::Status,
-        >;
     }
     #[derive(Debug)]
     pub struct PeerServer<T> {
@@ -1405,23 +1094,23 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
-                "/stentor.peer.v1.Peer/RenewLeases" => {
+                "/stentor.peer.v1.Peer/Call" => {
                     #[allow(non_camel_case_types)]
-                    struct RenewLeasesSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::RenewLeasesRequest>
-                    for RenewLeasesSvc<T> {
-                        type Response = super::RenewLeasesResponse;
+                    struct CallSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::PeerCall>
+                    for CallSvc<T> {
+                        type Response = super::PeerReply;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::RenewLeasesRequest>,
+                            request: tonic::Request<super::PeerCall>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Peer>::renew_leases(&inner, request).await
+                                <T as Peer>::call(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -1432,269 +1121,7 @@ pub mod peer_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = RenewLeasesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.peer.v1.Peer/LeaseTimeLeft" => {
-                    #[allow(non_camel_case_types)]
-                    struct LeaseTimeLeftSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::LeaseTimeLeftRequest>
-                    for LeaseTimeLeftSvc<T> {
-                        type Response = super::LeaseTimeLeftResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::LeaseTimeLeftRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::lease_time_left(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = LeaseTimeLeftSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.peer.v1.Peer/Progress" => {
-                    #[allow(non_camel_case_types)]
-                    struct ProgressSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::ProgressRequest>
-                    for ProgressSvc<T> {
-                        type Response = super::ProgressResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ProgressRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::progress(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ProgressSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.peer.v1.Peer/Checksum" => {
-                    #[allow(non_camel_case_types)]
-                    struct ChecksumSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::ChecksumRequest>
-                    for ChecksumSvc<T> {
-                        type Response = super::ChecksumResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ChecksumRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::checksum(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ChecksumSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.peer.v1.Peer/Suspect" => {
-                    #[allow(non_camel_case_types)]
-                    struct SuspectSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::SuspectRequest>
-                    for SuspectSvc<T> {
-                        type Response = super::SuspectResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SuspectRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::suspect(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SuspectSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.peer.v1.Peer/HashKv" => {
-                    #[allow(non_camel_case_types)]
-                    struct HashKvSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::HashKvRequest>
-                    for HashKvSvc<T> {
-                        type Response = super::HashKvResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::HashKvRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::hash_kv(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = HashKvSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.peer.v1.Peer/ReachesSource" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReachesSourceSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::ReachesSourceRequest>
-                    for ReachesSourceSvc<T> {
-                        type Response = super::ReachesSourceResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReachesSourceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::reaches_source(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReachesSourceSvc(inner);
+                        let method = CallSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -1781,92 +1208,6 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WitnessSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.peer.v1.Peer/Ask" => {
-                    #[allow(non_camel_case_types)]
-                    struct AskSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::AskRequest>
-                    for AskSvc<T> {
-                        type Response = super::AskResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AskRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::ask(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AskSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.peer.v1.Peer/SlowDown" => {
-                    #[allow(non_camel_case_types)]
-                    struct SlowDownSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::SlowDownRequest>
-                    for SlowDownSvc<T> {
-                        type Response = super::SlowDownResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SlowDownRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::slow_down(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SlowDownSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -4,8 +4,8 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
-    HashKvRequest, LogMark, LogSummary, MembersRequest, MessagesRequest, ProgressRequest, RaftEntry, RaftMessage,
-    RaftSnapshot, RejoinRequest, Sender, SnapshotRequest, WitnessRequest,
+    Empty, HashKvRequest, LogMark, LogSummary, MembersRequest, MessagesRequest, PeerCall, RaftEntry, RaftMessage,
+    RaftSnapshot, RejoinRequest, Sender, SnapshotRequest, WitnessRequest, peer_call,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -139,8 +139,14 @@ async fn the_peer_port_serves_only_members() {
         let refusals = [
             client.messages(stream).await.map(drop),
             client.snapshot(store).await.map(drop),
-            client.progress(ProgressRequest { sender }).await.map(drop),
-            client.hash_kv(HashKvRequest { sender, revision: 1, applied: 0 }).await.map(drop),
+            client.call(PeerCall { sender, request: Some(peer_call::Request::Progress(Empty {})) }).await.map(drop),
+            client
+                .call(PeerCall {
+                    sender,
+                    request: Some(peer_call::Request::HashKv(HashKvRequest { revision: 1, applied: 0 })),
+                })
+                .await
+                .map(drop),
         ];
         for refusal in refusals {
             assert_eq!(refusal.unwrap_err().code(), Code::PermissionDenied, "{stranger}");

@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, MemberRemoveRequest, RangeRequest};
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_proto::peerpb::{Lineage, MessagesRequest, Sender, SuspectRequest};
+use stentor_proto::peerpb::{Empty, Lineage, MessagesRequest, PeerCall, Sender, peer_call};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 use tokio::time::sleep;
@@ -157,7 +157,7 @@ async fn forged_claims_of_a_difference_stop_nobody() {
         let requests = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }, claim]);
         let mut client = PeerClient::new(cluster.peer_channel(99, 1));
         client.messages(requests).await.unwrap().into_inner().message().await.unwrap();
-        client.suspect(SuspectRequest { sender }).await.unwrap();
+        client.call(PeerCall { sender, request: Some(peer_call::Request::Suspect(Empty {})) }).await.unwrap();
     }
     sleep(PERIOD).await;
     assert!(serves(&cluster, 1).await);

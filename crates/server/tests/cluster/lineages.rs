@@ -5,7 +5,7 @@ use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_proto::peerpb::{Lineage, MessagesRequest, ProgressRequest, Sender};
+use stentor_proto::peerpb::{Empty, Lineage, MessagesRequest, PeerCall, Sender, peer_call};
 use stentor_state::Store;
 use tonic::Code;
 
@@ -49,7 +49,10 @@ async fn calls_and_open_streams_of_another_lineage_are_refused() {
         Some(Sender { cluster_id, member_id: cluster.id(2), to: cluster.id(1), lineage })
     };
     let mut peer = PeerClient::new(cluster.peer_channel(9, 1));
-    let call = peer.progress(ProgressRequest { sender: sender(own ^ 1) }).await.unwrap_err();
+    let call = peer
+        .call(PeerCall { sender: sender(own ^ 1), request: Some(peer_call::Request::Progress(Empty {})) })
+        .await
+        .unwrap_err();
     let requests = [0, own ^ 1].map(|id| MessagesRequest { sender: sender(id), ..MessagesRequest::default() });
     let mut opened = peer.messages(tokio_stream::iter(requests)).await.unwrap().into_inner();
     for status in [call, opened.message().await.unwrap_err()] {

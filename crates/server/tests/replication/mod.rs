@@ -16,6 +16,7 @@ use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use stentor_proto::log_entry::LogEntryError;
+use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::{Identity, MemberRecord};
 use stentor_raft::log::{self, Durability, Entry, EntryKind, HardState, Log, Reading};
 use stentor_server::config::Config;
@@ -241,7 +242,7 @@ async fn a_store_without_a_log_gets_one() {
     store.set_members(&[MemberRecord { id: 6, ..MemberRecord::default() }]).unwrap();
     store.set_identity(&Identity { cluster_id: 5, member_id: 6, ..Identity::default() }).unwrap();
     for n in 0..10 {
-        store.put(put(&format!("{n}"), "v")).unwrap();
+        store.execute(Op::Put(put(&format!("{n}"), "v"))).unwrap();
     }
     let (revision, position) = (store.view().revision(), store.view().applied());
     drop(store);

@@ -2,6 +2,7 @@
 //!
 //! Like etcd, this accepts a token of any issuer that has the key, and ignores all other claims. The configuration chooses
 //! the algorithm, and nothing in a token is decoded before its signature is verified.
+//! docs/design/decisions/0012 says why this doesn't use the crate `jsonwebtoken`.
 
 use std::fmt;
 use std::time::Duration;

@@ -88,11 +88,7 @@ impl SimpleTokens {
     /// Adds the token of a login.
     pub(crate) fn insert(&self, login: &Login) {
         let now_ms = self.now_ms();
-        let identity = UserIdentity {
-            name: login.user.as_str().into(),
-            issued_at: Some(login.auth_revision),
-            expires_unix_ms: None,
-        };
+        let identity = login.into();
         let mut tokens = self.tokens.write();
         tokens.by_letters.insert(login.token.clone(), Token { identity, used_ms: AtomicU64::new(now_ms) });
         if tokens.by_letters.len() > tokens.sweep_at {

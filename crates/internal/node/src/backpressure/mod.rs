@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message as _;
-use stentor_proto::peerpb::SlowDownRequest;
 use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::storagepb::log_entry::Op;
 use tokio::sync::Notify;
@@ -116,6 +115,6 @@ pub(crate) async fn control(node: Arc<Node>) {
         limit.store(controller.tick(Rates { revisions, sustainable, weight }).map_or(0, |limit| limit as u64), Relaxed);
         request = sustainable
             .filter(|rate| reason != Backlog::OtherMember && *rate < 2.0 * revisions)
-            .map(|rate| Request::SlowDown(SlowDownRequest { sender: None, revisions_per_second: rate as u64 }));
+            .map(|rate| Request::SlowDown(rate as u64));
     }
 }

@@ -18,7 +18,7 @@ use crate::settings::Settings;
 pub const BEFORE_FIRST: LogPosition = LogPosition { term: 1, index: 1 };
 
 /// A cluster that this member has joined.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Joined {
     /// Id of the cluster.
     pub cluster_id: u64,
@@ -61,6 +61,7 @@ pub(crate) fn begin(
     joined: Option<&Joined>,
     environment: &Environment,
 ) -> Result<Identity, Error> {
+    // The identity is always written last, so a start that was interrupted before it begins again.
     if let Some(identity) = store.identity()? {
         if store.view().members().is_empty() {
             return Err(Error::Inconsistent { detail: "a cluster without members".into() });

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
-use stentor_mvcc::LogPosition;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{MembersRequest, MembersResponse};
 use stentor_proto::storagepb::{Identity, MemberRecord};
@@ -279,9 +278,7 @@ pub(super) fn check(settings: &Settings, answer: MembersResponse) -> Result<Join
         cluster_id: answer.cluster_id,
         member_id: member.id,
         members: answer.members.clone(),
-        floor: LogPosition::default(),
-        is_repair: false,
-        kept_log: None,
+        ..Joined::default()
     })
 }
 

@@ -9,7 +9,7 @@ mod reconfiguration;
 mod rejoin;
 
 use stentor_raft::Membership;
-use stentor_state::{Members, View};
+use stentor_state::Members;
 
 pub use self::auto::{create_or_join, without_data};
 pub use self::bootstrap::{BEFORE_FIRST, Joined, KeptLog, RestoredError, begin_restored};
@@ -24,12 +24,4 @@ pub use self::rejoin::{RejoinError, Remembered, rejoin};
 /// Returns the voters and learners recorded in the store.
 pub(crate) fn membership(members: &Members) -> Membership {
     Membership { voters: members.voters().collect(), learners: members.learners().collect() }
-}
-
-/// Returns the name and the id of a member for log lines.
-pub(crate) fn name_of(view: &View, id: u64) -> String {
-    match view.members().get(id).map(|member| &member.name).filter(|name| !name.is_empty()) {
-        Some(name) => format!("{name} ({id:x})"),
-        None => format!("member {id:x}"),
-    }
 }

@@ -3,9 +3,10 @@
 //! A member counts as *started* once it has announced its name.
 
 use stentor_proto::EtcdError;
+use stentor_proto::peerpb::FollowerProgress;
 use stentor_proto::storagepb::member_change::Change as MemberChange;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-use stentor_raft::{Change, Follower};
+use stentor_raft::Change;
 use stentor_state::Members;
 
 /// Fraction of the committed entries that a learner must have to become a voter: nine tenths.
@@ -71,7 +72,7 @@ pub(crate) fn may_promote(
     members: &Members,
     id: u64,
     committed: u64,
-    followers: &[Follower],
+    followers: &[FollowerProgress],
     strict: bool,
 ) -> Result<(), EtcdError> {
     let member = members.get(id).ok_or(EtcdError::MemberNotFound)?;
@@ -153,7 +154,7 @@ mod tests {
     #[test]
     fn only_learners_that_have_caught_up_are_promoted() {
         let members = members(&[true]);
-        let follower = |matched, recent| [Follower { id: 9, matched, recent, needs_snapshot: false }];
+        let follower = |matched, recent| [FollowerProgress { id: 9, matched, recent }];
         let promote = |id, matched, recent| may_promote(&members, id, 100, &follower(matched, recent), true);
         assert_eq!(promote(9, 90, true), Ok(()));
         assert_eq!(promote(9, 89, true), Err(EtcdError::LearnerNotReady));

@@ -1,4 +1,13 @@
 //! Returns to a cluster without data, under the same id. See docs/design/integrity.md.
+//!
+//! Raft forbids that, since the member has forgotten its votes and what it has acknowledged. These steps make it safe:
+//!
+//! 1. The member stops. If it still ran, it could make promises that the floor doesn't cover.
+//! 2. The leader commits a new entry without it, the *floor*. All that the member has helped to commit precedes it.
+//! 3. The caller sets the data aside. Only step 2 has shown that a majority is intact, so until then this data may be the
+//!    best copy that is left.
+//! 4. The member stores the floor together with its id, so that no crash leaves it with the id alone. From then on, it
+//!    votes only for logs that reach the floor.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -227,6 +236,7 @@ fn own_id(settings: &Settings, remembered: &Remembered, answer: &MembersResponse
         .or_else(|| with_id(initial.member_id).filter(|_| initial.cluster_id == answer.cluster_id));
     let own = own.ok_or(RejoinError::NotAMember)?;
     let voters = answer.members.iter().filter(|member| !member.is_learner).count();
+    // The others must commit the floor by themselves, which one voter of two can't.
     let needs_majority = !own.is_learner && remembered.log_of(own.id).is_none();
     if needs_majority && voters < 3 { Err(RejoinError::TooFewVoters { voters }) } else { Ok(own.id) }
 }

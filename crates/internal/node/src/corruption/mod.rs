@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either, join_all, maybe_done, select};
 use stentor_mvcc::Error;
+use stentor_proto::peerpb::HashKvResponse;
 use stentor_proto::{EtcdError, Revision};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -25,29 +26,15 @@ use tracing::info;
 
 pub use self::initial::InitialCheckError;
 pub(crate) use self::monitor::run;
-pub(crate) use self::running::{checksum_after, compare_checksums, settle_doubts};
+pub(crate) use self::running::{compare_checksums, settle_doubts};
 use crate::integrity::{Evidence, Poll, ids};
 use crate::node::Node;
-use crate::replication::HashReport;
 
 /// Time that another member gets for its hash, in addition to [`SLOWER`]. Slower members are not compared.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Factor by which another member may take longer for its hash than this one.
 const SLOWER: u32 = 10;
-
-/// Like `Maintenance::hash_report`, on behalf of another member that had applied the log entry `applied` when it was at
-/// revision `at`. Waits until this member has applied that entry too, but not longer than a read may take.
-///
-/// # Errors
-/// Returns the errors of `Maintenance::hash_report`.
-pub(crate) async fn hash_after(node: &Node, at: Revision, applied: u64) -> Result<HashReport, Error> {
-    if node.view().applied().index < applied {
-        // If the barrier fails, there is no hash.
-        let _ = node.replication.barrier.pass().await;
-    }
-    node.maintenance.hash_report(at).await
-}
 
 /// Asks the other members for their hashes at the given or latest revision, and reports damage if this one is outvoted.
 /// Returns the revision and the poll, which lacks the members that are behind or have another compacted revision.
@@ -61,19 +48,21 @@ async fn compare_hashes(node: &Node, at: Option<Revision>) -> Result<(Revision, 
     };
     // All members hash at the same time: if the others were asked afterwards, they might have compacted more.
     let (own, answers) = gather(
-        node.maintenance.hash_report(at).boxed(),
+        node.maintenance.hash_report(at.get()).boxed(),
         node.local
             .other_members()
             .into_iter()
-            .map(|id| (id, node.replication.backend.hash_report(id, at, applied).boxed()))
+            .map(|id| (id, node.replication.backend.hash_report(id, at.get(), applied).boxed()))
             .collect(),
     )
     .await?;
     let (hash, revision) = (own.hash.ok_or(EtcdError::Compacted)?, at.get());
-    let mut poll = Poll::new(node.view().members(), node.identity().member_id, hash.into());
+    let mut poll = Poll::new(node.view().members(), node.local.id(), hash.into());
     for (id, answer) in answers {
         let why = match &answer {
-            Some(Ok(HashReport { hash: Some(hash), compacted, .. })) if *compacted == own.compacted => {
+            Some(Ok(HashKvResponse { hash: Some(hash), compact_revision }))
+                if *compact_revision == own.compact_revision =>
+            {
                 poll.add(id, (*hash).into());
                 continue;
             }
@@ -88,13 +77,13 @@ async fn compare_hashes(node: &Node, at: Option<Revision>) -> Result<(Revision, 
 }
 
 /// The answer of another member.
-type Answer = Result<HashReport, Status>;
+type Answer = Result<HashKvResponse, Status>;
 
 /// Waits for the hash of this member, and for those of the others unless they take much longer.
 async fn gather(
-    own: BoxFuture<'_, Result<HashReport, Error>>,
+    own: BoxFuture<'_, Result<HashKvResponse, Error>>,
     others: Vec<(u64, BoxFuture<'_, Answer>)>,
-) -> Result<(HashReport, Vec<(u64, Option<Answer>)>), Error> {
+) -> Result<(HashKvResponse, Vec<(u64, Option<Answer>)>), Error> {
     let (begun, too_late) = (Instant::now(), &CancellationToken::new());
     let (ids, answers): (Vec<_>, Vec<_>) = others.into_iter().unzip();
     let answers = join_all(answers.into_iter().map(|answer| too_late.run_until_cancelled(answer)).collect::<Vec<_>>());
@@ -116,7 +105,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_time_for_the_others_grows_with_that_of_the_own_hash() {
-        let report = HashReport { hash: Some(1), compacted: None };
+        let report = HashKvResponse { hash: Some(1), compact_revision: -1 };
         let minutes = |minutes: u64| tokio::time::sleep(Duration::from_secs(60 * minutes));
         let others = [1, 30, 60].map(|id| (id, minutes(id).map(move |()| Ok(report)).boxed()));
         let (_, answers) = gather(minutes(5).map(move |()| Ok(report)).boxed(), others.into()).await.unwrap();

@@ -7,44 +7,38 @@ use std::time::Duration;
 use stentor_proto::Revision;
 use stentor_state::{Alarm, AlarmKind};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
 use super::{HASH_TIMEOUT, compare_hashes};
 use crate::integrity::{Tally, ids};
 use crate::node::Node;
-use crate::settings::CorruptionChecks;
 
 /// Member id in an alarm that concerns no specific member.
 const NO_MEMBER: u64 = 0;
 
 /// Compares the members at the configured intervals whenever this member is the leader, and whenever the leader asks
 /// for it, until stopped.
-pub(crate) async fn run(node: Arc<Node>, checks: CorruptionChecks, stop: CancellationToken) {
+pub(crate) async fn run(node: Arc<Node>) {
+    let checks = node.local.settings.corruption_checks;
     let (mut newest, mut compacted) = (checks.newest.map(ticks), checks.compacted.map(ticks));
-    let mut monitor = Monitor { node, compared: None };
+    // The last compacted revision at which all members were equal.
+    let mut compared = Some(Revision::ZERO);
     loop {
-        let is_newest = tokio::select! {
-            () = stop.cancelled() => return,
-            () = next(&mut newest) => true,
-            () = next(&mut compacted) => false,
-            () = monitor.node.maintenance.suspected.notified() => {
-                if let Some(Err(error)) = stop.run_until_cancelled(compare_hashes(&monitor.node, None)).await {
+        tokio::select! {
+            () = next(&mut newest) => {
+                check(&node, None).await;
+            }
+            () = next(&mut compacted) => {
+                let revision = node.view().compacted();
+                if revision > compared && check(&node, revision).await {
+                    compared = revision;
+                }
+            }
+            () = node.maintenance.suspected.notified() => {
+                if let Err(error) = compare_hashes(&node, None).await {
                     warn!(%error, "failed to check hash KV");
                 }
-                continue;
             }
-        };
-        if monitor.node.leadership.is_leader() {
-            let check = async {
-                if is_newest {
-                    monitor.check(None).await;
-                } else {
-                    monitor.check_compacted().await;
-                }
-            };
-            // A shutdown doesn't wait for the answers of other members.
-            stop.run_until_cancelled(check).await;
         }
     }
 }
@@ -62,58 +56,39 @@ async fn next(ticks: &mut Option<Interval>) {
     }
 }
 
-struct Monitor {
-    node: Arc<Node>,
-    /// Last compacted revision at which all members were equal.
-    compared: Option<Revision>,
-}
-
-impl Monitor {
-    /// Compares the members at the compacted revision, unless this has been done already.
-    async fn check_compacted(&mut self) {
-        let compacted = self.node.view().compacted().filter(|revision| *revision > Revision::ZERO);
-        let Some(revision) = compacted.filter(|revision| self.compared < Some(*revision)) else { return };
-        if self.check(Some(revision)).await {
-            self.compared = Some(revision);
-        }
+/// On the leader, compares the members at the given or latest revision. Returns true if all were compared and are equal.
+async fn check(node: &Node, at: Option<Revision>) -> bool {
+    let others = node.local.other_members().len();
+    if others == 0 || !node.local.is_leader() {
+        return false;
     }
-
-    /// Compares the members at the given or latest revision. Returns true if all were compared and are equal.
-    async fn check(&self, at: Option<Revision>) -> bool {
-        let others = self.node.local.other_members().len();
-        if others == 0 {
+    let metrics = &node.local.metrics.corruption;
+    let (revision, poll) = match compare_hashes(node, at).await {
+        Ok(compared) => compared,
+        Err(error) => {
+            metrics.failed.inc();
+            warn!(%error, "failed to check hash KV");
             return false;
         }
-        let metrics = &self.node.local.metrics.corruption;
-        let (revision, poll) = match compare_hashes(&self.node, at).await {
-            Ok(compared) => compared,
-            Err(error) => {
-                metrics.failed.inc();
-                warn!(%error, "failed to check hash KV");
-                return false;
-            }
-        };
-        let differing = poll.differing();
-        if differing.is_empty() {
-            let is_complete = poll.answers() > others;
-            let result = if is_complete { &metrics.equal } else { &metrics.incomplete };
-            result.inc();
-            return is_complete;
-        }
-        metrics.different.inc();
-        error!(members = ids(&differing), revision = revision.get(), "found hash mismatch");
-        match poll.tally() {
-            Tally::Confirmed => {
-                for member in differing {
-                    // If this fails, the next check finds the member again.
-                    let _ = timeout(HASH_TIMEOUT, self.node.replication.backend.suspect(member)).await;
-                }
-            }
-            Tally::Disputed(_) => {
-                self.node.writes.raise(Alarm { member_id: NO_MEMBER, kind: AlarmKind::Corrupt }).await
-            }
-            Tally::Outvoted(_) | Tally::Open => {}
-        }
-        false
+    };
+    let differing = poll.differing();
+    if differing.is_empty() {
+        let is_complete = poll.answers() > others;
+        let result = if is_complete { &metrics.equal } else { &metrics.incomplete };
+        result.inc();
+        return is_complete;
     }
+    metrics.different.inc();
+    error!(members = ids(&differing), revision = revision.get(), "found hash mismatch");
+    match poll.tally() {
+        Tally::Confirmed => {
+            for member in differing {
+                // If this fails, the next check finds the member again.
+                let _ = timeout(HASH_TIMEOUT, node.replication.backend.suspect(member)).await;
+            }
+        }
+        Tally::Disputed(_) => node.writes.raise(Alarm { member_id: NO_MEMBER, kind: AlarmKind::Corrupt }).await,
+        Tally::Outvoted(_) | Tally::Open => {}
+    }
+    false
 }

@@ -6,21 +6,20 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
-use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
 use crate::integrity::{Evidence, Poll, Tally, ids};
 use crate::node::{Local, Node};
-use crate::replication::{Backend, Checksums, Handle};
+use crate::replication::Backend;
 
 /// Polls the voters whenever the checksum is in doubt, and for as long as it is disputed. Never returns.
 pub(crate) async fn settle_doubts(node: Arc<Node>) {
-    let (local, Handle { backend, checksums, .. }) = (&node.local, &node.replication);
+    let local = &node.local;
     loop {
-        checksums.doubted.notified().await;
-        compare_checksums(local, backend, checksums).await;
+        local.checksums.doubted.notified().await;
+        compare_checksums(local, &node.replication.backend).await;
         // Limits the work that forged messages can cause.
         sleep(local.settings.election_timeout).await;
     }
@@ -28,46 +27,30 @@ pub(crate) async fn settle_doubts(node: Arc<Node>) {
 
 /// Polls the voters, and reports the result as evidence. Returns false if that tells nothing: no voter differs, but
 /// neither a majority nor the leader agrees. Cancel safe.
-pub(crate) fn compare_checksums<'a>(
-    local: &'a Local,
-    backend: &'a Arc<dyn Backend>,
-    checksums: &'a Checksums,
-) -> BoxFuture<'a, bool> {
-    Box::pin(async move {
-        let Some(own) = checksums.newest() else { return false };
-        let (id, index, members) = (local.identity.member_id, own.index, local.view().members().clone());
-        let mut poll = Poll::new(&members, id, own.checksum);
-        let ask = |voter| async move { (voter, backend.checksum(voter, index).await) };
-        let mut answers: FuturesUnordered<_> = members.voters().filter(|voter| *voter != id).map(ask).collect();
-        let deadline = Instant::now() + 2 * local.settings.election_timeout;
-        while matches!(poll.tally(), Tally::Open | Tally::Disputed(_))
-            && let Ok(Some((voter, answer))) = timeout_at(deadline, answers.next()).await
-        {
-            if let Ok(Some(checksum)) = answer {
-                poll.add(voter, checksum);
-            }
+pub(crate) async fn compare_checksums(local: &Local, backend: &Arc<dyn Backend>) -> bool {
+    let Some(own) = local.checksums.newest() else { return false };
+    let (id, index, members) = (local.id(), own.index, local.view().members().clone());
+    let mut poll = Poll::new(&members, id, own.checksum);
+    let ask = |voter| async move { (voter, backend.checksum(voter, index).await) };
+    let mut answers: FuturesUnordered<_> = members.voters().filter(|voter| *voter != id).map(ask).collect();
+    let deadline = Instant::now() + 2 * local.settings.election_timeout;
+    while matches!(poll.tally(), Tally::Open | Tally::Disputed(_))
+        && let Ok(Some((voter, answer))) = timeout_at(deadline, answers.next()).await
+    {
+        if let Ok(Some(checksum)) = answer {
+            poll.add(voter, checksum);
         }
-        let differing = poll.differing();
-        if !differing.is_empty() {
-            local.metrics.corruption.different.inc();
-            if poll.tally() == Tally::Confirmed {
-                warn!(index, members = ids(&differing), "other members have different data than the majority");
-            }
-        }
-        local.integrity.weigh(Evidence::Checksums(index, poll.tally()));
-        if local.integrity.is_disputed() {
-            checksums.doubted.notify_one();
-        }
-        poll.tally() != Tally::Open || local.raft_status.borrow().leader.is_some_and(|leader| poll.agrees(leader))
-    })
-}
-
-/// Returns the checksum after a log entry for another member. Waits until that is applied, but no longer than a read.
-pub(crate) async fn checksum_after(node: &Node, index: u64) -> Option<u64> {
-    let checksums = &node.replication.checksums;
-    if checksums.applied() < index {
-        // If the barrier fails, there is no answer.
-        let _ = node.replication.barrier.pass().await;
     }
-    checksums.at(index)
+    let differing = poll.differing();
+    if !differing.is_empty() {
+        local.metrics.corruption.different.inc();
+        if poll.tally() == Tally::Confirmed {
+            warn!(index, members = ids(&differing), "other members have different data than the majority");
+        }
+    }
+    local.integrity.weigh(Evidence::Checksums(index, poll.tally()));
+    if local.integrity.is_disputed() {
+        local.checksums.doubted.notify_one();
+    }
+    poll.tally() != Tally::Open || local.raft_status.borrow().leader.is_some_and(|leader| poll.agrees(leader))
 }

@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
-use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+use stentor_proto::storagepb::log_entry::Op;
 use stentor_state::Answer;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
@@ -55,6 +54,7 @@ impl Deadlines {
             if !left.is_zero() && regained >= max_regained.min(seconds(lease.ttl_seconds) / 2) {
                 // Rounded up, since a lease may last longer but never shorter.
                 let remaining = left.as_secs() + u64::from(left.subsec_nanos() > 0);
+                // Set before the entry is proposed, so that a renewal in the meantime knows that it has to reset it.
                 lease.stored = Duration::from_secs(remaining);
                 checkpoints.push(LeaseCheckpoint { id: *id, remaining_ttl: remaining as i64 });
             }
@@ -69,17 +69,14 @@ impl Deadlines {
 
 impl Lessor {
     /// Checkpoints leases while this member leads, until stopped.
-    pub(crate) async fn run_checkpoints(self: Arc<Self>, proposer: Proposer, stop: CancellationToken) {
-        let checkpointing = async {
-            loop {
-                sleep(INTERVAL).await;
-                // If the checkpoint fails, a restart extends the leases, which is harmless.
-                if let Err(error) = self.checkpoint(MAX_REGAINED, &proposer).await {
-                    debug!(%error, "leases could not be checkpointed");
-                }
+    pub(crate) async fn run_checkpoints(self: Arc<Self>, proposer: Proposer) {
+        loop {
+            sleep(INTERVAL).await;
+            // If the checkpoint fails, a restart extends the leases, which is harmless.
+            if let Err(error) = self.checkpoint(MAX_REGAINED, &proposer).await {
+                debug!(%error, "leases could not be checkpointed");
             }
-        };
-        stop.run_until_cancelled(checkpointing).await;
+        }
     }
 
     /// Checkpoints all leases before a shutdown. Otherwise abandoned leases would never expire if the server restarts
@@ -142,6 +139,7 @@ impl Lessor {
             // The entry was committed in a later term, in which it has no effect.
             return Err(EtcdError::NotLeader.into());
         }
+        // Only now, or a second renewal would see no checkpoint, and be answered while the log still has one.
         let mut deadlines = self.deadlines.lock();
         for id in &ids {
             if let Some(lease) = deadlines.by_id.get_mut(id) {
@@ -153,14 +151,8 @@ impl Lessor {
 }
 
 async fn propose(term: u64, checkpoints: Vec<LeaseCheckpoint>, proposer: &Proposer) -> Result<Answer, ProposeError> {
-    let entry = LogEntry {
-        // A later leader may have renewed the leases.
-        only_in_term: term,
-        by_member: true,
-        op: Some(Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })),
-        ..LogEntry::default()
-    };
-    proposer.propose(entry).await
+    // A later leader may have renewed the leases.
+    proposer.propose(term, Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).await
 }
 
 #[cfg(test)]

@@ -1,32 +1,10 @@
 //! Updates metrics for applied writes and executed transactions.
 
-use stentor_proto::etcdserverpb::TxnResponse;
 use stentor_proto::etcdserverpb::response_op::Response;
+use stentor_proto::etcdserverpb::{ResponseOp, TxnResponse};
 use stentor_state::Answer;
 
 use super::Handles;
-
-/// Numbers of executed operations.
-#[derive(Debug, Default)]
-struct Ran {
-    ranges: u64,
-    puts: u64,
-    deletes: u64,
-}
-
-impl Ran {
-    fn add(&mut self, txn: &TxnResponse) {
-        for op in &txn.responses {
-            match &op.response {
-                Some(Response::ResponseRange(_)) => self.ranges += 1,
-                Some(Response::ResponsePut(_)) => self.puts += 1,
-                Some(Response::ResponseDeleteRange(_)) => self.deletes += 1,
-                Some(Response::ResponseTxn(nested)) => self.add(nested),
-                None => {}
-            }
-        }
-    }
-}
 
 impl Handles {
     /// Counts the operations of an applied write.
@@ -53,13 +31,23 @@ impl Handles {
     /// Counts the executed operations of a transaction. As in etcd, only a transaction with several operations counts
     /// as a transaction.
     pub fn count_txn(&self, txn: &TxnResponse) {
-        let mut ran = Ran::default();
-        ran.add(txn);
-        self.mvcc.range.inc_by(ran.ranges);
-        self.mvcc.put.inc_by(ran.puts);
-        self.mvcc.delete.inc_by(ran.deletes);
-        if ran.ranges + ran.puts + ran.deletes > 1 {
+        if self.count_ops(txn) > 1 {
             self.mvcc.txn.inc();
         }
+    }
+
+    /// Counts each executed operation by its kind, and returns their number.
+    fn count_ops(&self, txn: &TxnResponse) -> usize {
+        let count = |op: &ResponseOp| {
+            match &op.response {
+                Some(Response::ResponseRange(_)) => self.mvcc.range.inc(),
+                Some(Response::ResponsePut(_)) => self.mvcc.put.inc(),
+                Some(Response::ResponseDeleteRange(_)) => self.mvcc.delete.inc(),
+                Some(Response::ResponseTxn(nested)) => return self.count_ops(nested),
+                None => return 0,
+            };
+            1
+        };
+        txn.responses.iter().map(count).sum()
     }
 }

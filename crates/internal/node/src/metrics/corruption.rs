@@ -6,7 +6,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use stentor_state::Alarm;
 
-type Label = [(&'static str, &'static str); 1];
+use super::Register as _;
 
 type AlarmLabels = [(&'static str, String); 2];
 
@@ -32,44 +32,29 @@ pub struct CorruptionMetrics {
 
 impl CorruptionMetrics {
     pub(super) fn new(registry: &mut Registry) -> CorruptionMetrics {
-        let checks = Family::<Label, Counter>::default();
-        let result = |name| checks.get_or_create(&[("result", name)]).clone();
-        let metrics = CorruptionMetrics {
+        let damaged =
+            registry.add("stentor_data_damaged", "Whether this member has stopped serving because its data is damaged");
+        let disputed = registry.add(
+            "stentor_data_disputed",
+            "Whether this member serves no keys because its data differs from that of another, and no majority agrees",
+        );
+        let last_repair = registry.add(
+            "stentor_last_repair_timestamp_seconds",
+            "Time at which this member last gave up its data to receive that of the others, or 0",
+        );
+        let checks: Family<_, _> = registry.add("stentor_corruption_checks",
+            "Number of corruption checks started by this member, by result. Running checksums count only if they differ");
+        let result = |name| checks.get_or_create_owned(&[("result", name)]);
+        CorruptionMetrics {
             equal: result("equal"),
             incomplete: result("incomplete"),
             different: result("different"),
             failed: result("failed"),
-            damaged: Gauge::default(),
-            disputed: Gauge::default(),
-            last_repair: Gauge::default(),
-            alarms: Family::default(),
-        };
-        registry.register(
-            "stentor_data_damaged",
-            "Whether this member has stopped serving because its data is damaged",
-            metrics.damaged.clone(),
-        );
-        registry.register(
-            "stentor_data_disputed",
-            "Whether this member serves no keys because its data differs from that of another, and no majority agrees",
-            metrics.disputed.clone(),
-        );
-        registry.register(
-            "stentor_last_repair_timestamp_seconds",
-            "Time at which this member last gave up its data to receive that of the others, or 0",
-            metrics.last_repair.clone(),
-        );
-        registry.register(
-            "stentor_corruption_checks",
-            "Number of corruption checks started by this member, by result. Running checksums count only if they differ",
-            checks,
-        );
-        registry.register(
-            "etcd_debugging_server_alarms",
-            "Active alarms by affected member and type",
-            metrics.alarms.clone(),
-        );
-        metrics
+            damaged,
+            disputed,
+            last_repair,
+            alarms: registry.add("etcd_debugging_server_alarms", "Active alarms by affected member and type"),
+        }
     }
 
     /// Publishes these alarms as the only active ones.

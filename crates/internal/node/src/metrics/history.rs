@@ -4,10 +4,11 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use stentor_history::Stamp;
-use stentor_metrics::Scope;
+
+use super::Register as _;
 
 /// Metrics `stentor_history_`, which stay at zero unless compacted history is kept.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct HistoryMetrics {
     bytes: Gauge,
     oldest_seconds: Gauge,
@@ -17,21 +18,20 @@ pub(crate) struct HistoryMetrics {
 
 impl HistoryMetrics {
     pub(super) fn new(registry: &mut Registry) -> HistoryMetrics {
-        let metrics = HistoryMetrics::default();
-        let s = &mut Scope::new(registry, "stentor_history_");
-        s.add(&metrics.bytes, "bytes", "Size of the compacted history that is kept, before compression");
-        s.add(
-            &metrics.oldest_seconds,
-            "oldest_timestamp_seconds",
-            "Time at which the kept history starts, in Unix seconds; 0 if it is complete or not kept",
-        );
-        s.add(
-            &metrics.discards,
-            "discards",
-            "Number of times that the kept history was set aside or removed; the log says why",
-        );
-        s.add(&metrics.failures, "failures", "Number of failed attempts to open or extend the kept history");
-        metrics
+        HistoryMetrics {
+            bytes: registry
+                .add("stentor_history_bytes", "Size of the compacted history that is kept, before compression"),
+            oldest_seconds: registry.add(
+                "stentor_history_oldest_timestamp_seconds",
+                "Time at which the kept history starts, in Unix seconds; 0 if it is complete or not kept",
+            ),
+            discards: registry.add(
+                "stentor_history_discards",
+                "Number of times that the kept history was set aside or removed; the log says why",
+            ),
+            failures: registry
+                .add("stentor_history_failures", "Number of failed attempts to open or extend the kept history"),
+        }
     }
 
     pub(crate) fn set(&self, oldest: Stamp, bytes: u64) {

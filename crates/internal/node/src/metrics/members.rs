@@ -7,9 +7,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_raft::Follower;
+use stentor_proto::peerpb::FollowerProgress;
 
-use super::{NetworkMetrics, PeerLabel};
+use super::{NetworkMetrics, PeerLabel, Register as _};
 
 /// Counters of traffic to a member.
 #[derive(Clone, Debug)]
@@ -68,23 +68,21 @@ pub struct FollowerMetrics {
 
 impl FollowerMetrics {
     pub(super) fn new(registry: &mut Registry) -> FollowerMetrics {
-        let metrics =
-            FollowerMetrics { matched: Family::default(), missing: Family::default(), shown: Mutex::default() };
-        registry.register(
-            "stentor_follower_matched_index",
-            "Index of the last log entry that each follower has acknowledged (leader only)",
-            metrics.matched.clone(),
-        );
-        registry.register(
-            "stentor_follower_missing_entries",
-            "Number of committed log entries that each follower has not acknowledged yet (leader only)",
-            metrics.missing.clone(),
-        );
-        metrics
+        FollowerMetrics {
+            matched: registry.add(
+                "stentor_follower_matched_index",
+                "Index of the last log entry that each follower has acknowledged (leader only)",
+            ),
+            missing: registry.add(
+                "stentor_follower_missing_entries",
+                "Number of committed log entries that each follower has not acknowledged yet (leader only)",
+            ),
+            shown: Mutex::default(),
+        }
     }
 
     /// Publishes the progress of these followers, and removes the metrics of all others.
-    pub(crate) fn set(&self, committed: u64, followers: &[Follower]) {
+    pub(crate) fn set(&self, committed: u64, followers: &[FollowerProgress]) {
         let label = |id: u64| [("member", format!("{id:x}"))];
         let mut shown = self.shown.lock();
         for gone in shown.iter().filter(|id| !followers.iter().any(|follower| follower.id == **id)) {
@@ -108,7 +106,7 @@ mod tests {
     #[test]
     fn only_existing_members_have_metrics() {
         let (registry, metrics) = metrics();
-        let follower = |id, matched| Follower { id, matched, recent: true, needs_snapshot: false };
+        let follower = |id, matched| FollowerProgress { id, matched, recent: true };
         metrics.followers.set(9, &[follower(0xa, 4), follower(0xb, 10)]);
         metrics.followers.set(9, &[follower(0xb, 10)]);
         let text = text(&registry);

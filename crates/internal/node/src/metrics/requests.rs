@@ -9,6 +9,8 @@ use prometheus_client::registry::Registry;
 use stentor_metrics::Durations;
 use stentor_proto::storagepb::log_entry::Op;
 
+use super::from_1_ms;
+
 /// Kind of a request, by the names that etcd gives them.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs)]
@@ -76,23 +78,23 @@ impl RequestMetrics {
         let answered = ByKind::new(from_1_ms, |kind, success| [("type", kind), ("success", success)]);
         let applied = ByKind::new(from_100_us, |kind, success| [("version", "v3"), ("op", kind), ("success", success)]);
         let ranges = Family::<[(&str, &str); 1], Durations, fn() -> Durations>::new_with_constructor(from_100_us);
-        let metrics = RequestMetrics {
-            ranges: ["false", "true"].map(|success| ranges.get_or_create_owned(&[("success", success)])),
-            answered,
-            applied,
-        };
         registry.register(
             "etcd_server_request_duration_seconds",
             "Latency of requests until the response",
-            metrics.answered.family.clone(),
+            answered.family.clone(),
         );
         registry.register(
             "etcd_server_apply_duration_seconds",
             "Duration of applying the batch of log entries that contains the request",
-            metrics.applied.family.clone(),
+            applied.family.clone(),
         );
-        registry.register("etcd_server_range_duration_seconds", "Duration of reading a range from the store", ranges);
-        metrics
+        registry.register(
+            "etcd_server_range_duration_seconds",
+            "Duration of reading a range from the store",
+            ranges.clone(),
+        );
+        let ranges = ["false", "true"].map(|success| ranges.get_or_create_owned(&[("success", success)]));
+        RequestMetrics { answered, applied, ranges }
     }
 
     /// Records how long a request took until it was answered.
@@ -107,17 +109,12 @@ impl RequestMetrics {
 
     /// Records how long a range took to read.
     pub fn range_read(&self, is_ok: bool, took: Duration) {
-        let [failed, done] = &self.ranges;
-        if is_ok { done.observe(took) } else { failed.observe(took) }
+        self.ranges[usize::from(is_ok)].observe(took);
     }
 }
 
 fn from_100_us() -> Durations {
     Durations::new(exponential_buckets(0.0001, 2.0, 20))
-}
-
-fn from_1_ms() -> Durations {
-    Durations::new(exponential_buckets(0.001, 2.0, 14))
 }
 
 type Labels<const N: usize> = [(&'static str, &'static str); N];
@@ -136,11 +133,9 @@ impl<const N: usize> ByKind<N> {
     }
 
     fn observe(&self, kind: RequestKind, is_ok: bool, took: Duration) {
-        let number = kind as usize;
-        if let (Some(name), Some([failed, done])) = (KINDS.get(number), self.series.get(number)) {
-            let (series, success) = if is_ok { (done, "true") } else { (failed, "false") };
-            series.get_or_init(|| self.family.get_or_create_owned(&(self.labels)(name, success))).observe(took);
-        }
+        let labels = || (self.labels)(KINDS[kind as usize], if is_ok { "true" } else { "false" });
+        let series = &self.series[kind as usize][usize::from(is_ok)];
+        series.get_or_init(|| self.family.get_or_create_owned(&labels())).observe(took);
     }
 }
 

@@ -94,7 +94,7 @@ impl Accounts {
             }
             #[cfg(feature = "jwt")]
             Tokens::Jwt(jwt) => {
-                let now_ms = (self.local.environment.wall_unix_ms)();
+                let now_ms = self.local.clock.unix_ms();
                 Ok(jwt.issue(user, auth.revision(), now_ms).map_err(|error| {
                     tracing::warn!(%error, "can't issue a token");
                     EtcdError::InvalidAuthMgmt
@@ -130,7 +130,7 @@ impl Accounts {
                 found => found,
             },
             #[cfg(feature = "jwt")]
-            Tokens::Jwt(jwt) => match jwt.identify(token, (self.local.environment.wall_unix_ms)()) {
+            Tokens::Jwt(jwt) => match jwt.identify(token, self.local.clock.unix_ms()) {
                 Some(claims)
                     if claims.identity.issued_at > Some(auth.revision())
                         && (claims.is_from_member || auth.user(&claims.identity.name).is_none()) =>

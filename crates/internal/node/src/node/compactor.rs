@@ -19,7 +19,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use super::leadership::Leadership;
 use super::local::Local;
 use super::writes::Writes;
 use crate::backpressure::{Backlog, TICK};
@@ -110,23 +109,23 @@ impl Compactor {
         })
     }
 
-    /// Disarms this member's NOSPACE alarm once compactions or revoked leases have freed enough space, until `stop`.
-    pub(crate) async fn lift_space_alarm(self: Arc<Self>, lessor: Arc<Lessor>, stop: CancellationToken) {
+    /// Disarms this member's NOSPACE alarm once compactions or revoked leases have freed enough space.
+    pub(crate) async fn lift_space_alarm(self: Arc<Self>, lessor: Arc<Lessor>) {
         let own = self.writes.space_alarm();
         let (mut compactions, mut leases) = (self.reclaimed.subscribe(), lessor.ended());
         loop {
             let freed = tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
                 freed = compactions.changed() => freed,
                 freed = leases.changed() => freed,
             };
             let view = self.local.view();
-            let is_free = self.writes.quota.is_well_above(view.used_bytes()) && view.all_alarms().any(|a| a == own);
+            let is_free =
+                self.local.settings.quota.is_well_above(view.used_bytes()) && view.all_alarms().any(|a| a == own);
             drop(view);
             if freed.is_ok() && is_free {
                 info!("space is available again: disarming the alarm");
-                stop.run_until_cancelled(self.writes.change_alarm(AlarmAction::Deactivate, own)).await;
+                self.writes.change_alarm(AlarmAction::Deactivate, own).await;
             }
         }
     }
@@ -146,11 +145,6 @@ impl Compactor {
 
     /// Reclaims the space of accepted compactions until stopped.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        self.reclaim_space(&stop).await;
-        self.compaction_stopped(EtcdError::Stopped.into());
-    }
-
-    async fn reclaim_space(&self, stop: &CancellationToken) {
         let mut compactions = self.compacted.subscribe();
         // Reports compactions that were completed before a restart.
         self.compaction_finished(self.local.store.compaction_finished());
@@ -180,35 +174,30 @@ impl Compactor {
                 Ok(CompactionStep::Finished(revision)) => {
                     progress = None;
                     info!(revision = revision.get(), "finished scheduled compaction");
-                    let now = (self.local.environment.wall_unix_ms)() / 1000;
+                    let now = self.local.clock.unix_ms() / 1000;
                     self.local.metrics.mvcc.db_compaction_last.set(i64::try_from(now).unwrap_or(i64::MAX));
                     self.compaction_finished(revision);
                     Duration::ZERO
                 }
                 Ok(CompactionStep::Idle) => {
-                    tokio::select! {
-                        () = stop.cancelled() => return,
-                        // The sender lives as long as `self`.
-                        _ = compactions.changed() => continue,
-                    }
+                    stop.run_until_cancelled(compactions.changed()).await;
+                    continue;
                 }
                 // The engine was interrupted by the shutdown.
-                Err(_) if stop.is_cancelled() => return,
+                Err(_) if stop.is_cancelled() => break,
                 Err(error) => {
                     error!(%error, "can't free the space of compacted history: retrying");
                     self.compaction_stopped(ProposeError::Halted(Halt::Store(error)));
                     RETRY_DELAY
                 }
             };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = sleep(pause) => {}
-            }
+            stop.run_until_cancelled(sleep(pause)).await;
         }
+        self.compaction_stopped(EtcdError::Stopped.into());
     }
 
     /// Compacts history automatically, as configured, until stopped.
-    pub(crate) async fn run_automatic(self: Arc<Self>, leadership: Arc<Leadership>, stop: CancellationToken) {
+    pub(crate) async fn run_automatic(self: Arc<Self>) {
         let mode = self.local.settings.auto_compaction;
         let mut policy = match mode {
             AutoCompaction::Off => return,
@@ -220,10 +209,7 @@ impl Compactor {
         let mut ticks = interval(policy.look_every());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                _ = ticks.tick() => {}
-            }
+            ticks.tick().await;
             if matches!(mode, AutoCompaction::UntilPromoted(_))
                 && self.local.store.promotion().phase() == Phase::Promoted
             {
@@ -231,7 +217,7 @@ impl Compactor {
             }
             let view = self.local.view();
             let Some(revision) = policy.look(view.revision(), Instant::now()) else { continue };
-            if !leadership.is_leader() {
+            if !self.local.is_leader() {
                 // Only the leader compacts. If it fails, this member should take over soon.
                 policy.leader_compacted(view.compacted().unwrap_or_default(), Instant::now());
                 continue;

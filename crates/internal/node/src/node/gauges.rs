@@ -13,7 +13,7 @@ impl Node {
         let view = self.local.view();
         metrics.corruption.set_alarms(view.all_alarms());
         let members = view.members().iter().map(|member| (member.id, self.replication.backend.is_active(member.id)));
-        metrics.network.set_members(self.local.identity.member_id, members);
+        metrics.network.set_members(self.local.id(), members);
         metrics.mvcc.keys.set(view.keys() as i64);
         metrics.mvcc.current_revision.set(view.revision().get());
         metrics.mvcc.compact_revision.set(view.compacted().map_or(-1, |revision| revision.get()));
@@ -21,7 +21,7 @@ impl Node {
         let used = view.used_bytes();
         metrics.mvcc.db_total_size_in_bytes.set(used as i64);
         metrics.mvcc.db_total_size_in_use_in_bytes.set(used as i64);
-        metrics.server.quota_bytes_left.set(i64::try_from(self.writes.quota.left(used)).unwrap_or(i64::MAX));
+        metrics.server.quota_bytes_left.set(i64::try_from(self.local.settings.quota.left(used)).unwrap_or(i64::MAX));
         metrics.server.is_learner.set(self.local.is_learner().into());
         metrics.server.answer_bytes_in_flight.set(self.reads.admission().in_flight_bytes() as i64);
         metrics.server.disk_unwritable.set(self.writes.obstacle().is_some().into());

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use stentor_history::{Archive, ArchiveDisk, CLOCK_TOLERANCE_MS, Error, Resolved, Retention, Step, Timeline};
+use stentor_history::{Archive, ArchiveDisk, CLOCK_TOLERANCE_MS, Error, Resolved, Step, Timeline};
 use stentor_mvcc::ProgressLog;
 use stentor_mvcc::engine::EngineError;
 use stentor_proto::{EtcdError, Revision};
-use stentor_state::{Store, View};
+use stentor_state::View;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::local::Local;
 use super::reads::{Consistency, Reads};
 use crate::effects::Signal;
 use crate::proposals::ProposeError;
+use crate::wait::until;
 
 /// Interval at which old changes are removed and free space is checked.
 const IDLE_PERIOD: Duration = Duration::from_secs(10);
@@ -41,107 +41,90 @@ struct Archiver {
     ready_for: watch::Sender<Revision>,
 }
 
-impl Archiver {
-    /// Holds the store's history for an archive, if there is a `retention`.
-    fn new(
-        store: &Store,
-        disk: Arc<dyn ArchiveDisk>,
-        retention: Option<Retention>,
-    ) -> Result<Option<Archiver>, EngineError> {
-        let Some(retention) = retention else {
-            if disk.exists() {
-                warn!(
-                    "compacted history was kept, but --history-retention is not set. To continue it, restart with that \
-                     flag before the next compaction. Otherwise, delete `history` in the data directory"
-                );
-            }
-            return Ok(None);
-        };
-        Ok(Some(Archiver {
-            archive: Archive::new(store.mvcc(), disk, retention)?,
-            ready_for: watch::Sender::default(),
-        }))
-    }
-}
-
 impl History {
     pub(crate) fn new(
         local: Arc<Local>,
         reads: Arc<Reads>,
         disk: Arc<dyn ArchiveDisk>,
     ) -> Result<History, EngineError> {
-        let archiver = Archiver::new(&local.store, disk, local.settings.history_retention)?;
+        let mut archiver = None;
+        if let Some(retention) = local.settings.history_retention {
+            let archive = Archive::new(local.store.mvcc(), disk, retention)?;
+            archiver = Some(Archiver { archive, ready_for: watch::Sender::default() });
+        } else if disk.exists() {
+            warn!(
+                "compacted history was kept, but --history-retention is not set. To continue it, restart with that \
+                 flag before the next compaction. Otherwise, delete `history` in the data directory"
+            );
+        }
         Ok(History { local, reads, archiver })
     }
 
     /// Copies compacted history and removes old history until stopped. Ends at once if there is no archive.
-    pub(crate) async fn run_archiver(self: Arc<Self>, compacted: Arc<Signal>, stop: CancellationToken) {
+    pub(crate) async fn run_archiver(self: Arc<Self>, compacted: Arc<Signal>) {
         let Some(Archiver { archive, ready_for }) = &self.archiver else { return };
         let metrics = &self.local.metrics.history;
         let mut compactions = compacted.subscribe();
         // A store that was restored or salvaged has a new log. A forced one continues its own history.
         let store_id = self.local.identity.log_id();
-        let working = async {
-            let (started, mut is_failing, mut progress) = (Instant::now(), false, None::<ProgressLog>);
-            loop {
-                let step = archive.step(self.local.store.mvcc(), store_id, started.elapsed());
-                let end = match step {
-                    // Readers wait for the decision, or for the next archive.
-                    Ok(Step::Ahead | Step::SetAside(_)) => Revision::ZERO,
-                    _ => archive.end().unwrap_or(Revision::MAX),
-                };
-                let before = ready_for.send_replace(end);
-                let compacted = self.local.view().compacted().unwrap_or_default();
-                match &progress {
-                    _ if end >= compacted => progress = None,
-                    None => {
-                        let revisions = compacted.get().abs_diff(end.get());
-                        progress = Some(ProgressLog::new("archiving compacted history", "revisions", revisions));
-                    }
-                    Some(progress) if end > before => progress.add(end.get().abs_diff(before.get())),
-                    Some(_) => {}
+        let (started, mut is_failing, mut progress) = (Instant::now(), false, None::<ProgressLog>);
+        loop {
+            let step = archive.step(self.local.store.mvcc(), store_id, started.elapsed());
+            let end = match step {
+                // Readers wait for the decision, or for the next archive.
+                Ok(Step::Ahead | Step::SetAside(_)) => Revision::ZERO,
+                _ => archive.end().unwrap_or(Revision::MAX),
+            };
+            let before = ready_for.send_replace(end);
+            let compacted = self.local.view().compacted().unwrap_or_default();
+            match &progress {
+                _ if end >= compacted => progress = None,
+                None => {
+                    let revisions = compacted.get().abs_diff(end.get());
+                    progress = Some(ProgressLog::new("archiving compacted history", "revisions", revisions));
                 }
-                match step {
-                    Ok(Step::Worked) => yield_now().await,
-                    Ok(Step::Ahead) => match self.reads.read(Consistency::Linearizable).await.map(drop) {
-                        Ok(()) => archive.store_has_caught_up(),
-                        Err(_) => sleep(self.local.settings.heartbeat_interval).await,
-                    },
-                    Ok(Step::SetAside(reason)) => {
+                Some(progress) if end > before => progress.add(end.get().abs_diff(before.get())),
+                Some(_) => {}
+            }
+            match step {
+                Ok(Step::Worked) => yield_now().await,
+                Ok(Step::Ahead) => match self.reads.read(Consistency::Linearizable).await.map(drop) {
+                    Ok(()) => archive.store_has_caught_up(),
+                    Err(_) => sleep(self.local.settings.heartbeat_interval).await,
+                },
+                Ok(Step::SetAside(reason)) => {
+                    warn!(
+                        %reason,
+                        "can't use the compacted history: it was moved to `history.aside` in the data directory, \
+                         and is kept anew from now on"
+                    );
+                    metrics.discarded();
+                }
+                Ok(Step::Removed) => {
+                    warn!("the disk is nearly full: compacted history was removed, so that writes can continue");
+                    metrics.discarded();
+                }
+                Ok(Step::Idle { oldest, bytes }) => {
+                    if mem::take(&mut is_failing) {
+                        info!("compacted history is kept again");
+                    }
+                    metrics.set(oldest, bytes);
+                    // The sender lives as long as `compacted`.
+                    let _ = timeout(IDLE_PERIOD, compactions.changed()).await;
+                }
+                Err(error) => {
+                    if !mem::replace(&mut is_failing, true) {
                         warn!(
-                            %reason,
-                            "can't use the compacted history: it was moved to `history.aside` in the data directory, \
-                             and is kept anew from now on"
+                            %error,
+                            "can't keep or read compacted history: retrying. To begin anew, move `history` out of \
+                             the data directory"
                         );
-                        metrics.discarded();
                     }
-                    Ok(Step::Removed) => {
-                        warn!("the disk is nearly full: compacted history was removed, so that writes can continue");
-                        metrics.discarded();
-                    }
-                    Ok(Step::Idle { oldest, bytes }) => {
-                        if mem::take(&mut is_failing) {
-                            info!("compacted history is kept again");
-                        }
-                        metrics.set(oldest, bytes);
-                        // The sender lives as long as `compacted`.
-                        let _ = timeout(IDLE_PERIOD, compactions.changed()).await;
-                    }
-                    Err(error) => {
-                        if !mem::replace(&mut is_failing, true) {
-                            warn!(
-                                %error,
-                                "can't keep or read compacted history: retrying. To begin anew, move `history` out of \
-                                 the data directory"
-                            );
-                        }
-                        metrics.failed();
-                        sleep(RETRY_DELAY).await;
-                    }
+                    metrics.failed();
+                    sleep(RETRY_DELAY).await;
                 }
             }
-        };
-        stop.run_until_cancelled(working).await;
+        }
     }
 
     /// Returns a linearizable view for [`History::with_timeline`]. After a compaction, waits until its history has been
@@ -154,15 +137,13 @@ impl History {
             let view = self.reads.read(Consistency::Linearizable).await?;
             if let Some(archiver) = &self.archiver {
                 let compacted = view.compacted().unwrap_or_default();
-                let mut ready_for = archiver.ready_for.subscribe();
                 loop {
-                    let copied = *ready_for.borrow();
+                    let copied = *archiver.ready_for.borrow();
                     if copied >= compacted {
                         break;
                     }
-                    let advances = async { ready_for.wait_for(|revision| *revision > copied).await.is_ok() };
-                    let advanced = timeout(self.local.settings.time_limit(), advances).await;
-                    advanced.ok().filter(|advanced| *advanced).ok_or(EtcdError::Timeout)?;
+                    let advances = until(archiver.ready_for.subscribe(), move |revision| *revision > copied);
+                    timeout(self.local.settings.time_limit(), advances).await.map_err(|_| EtcdError::Timeout)?;
                 }
             }
             Ok(view)

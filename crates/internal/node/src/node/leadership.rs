@@ -10,15 +10,17 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use stentor_journal::DatabaseError;
 use stentor_proto::EtcdError;
-use stentor_raft::{Follower, RaftStatus, Role};
+use stentor_proto::peerpb::ProgressResponse;
+use stentor_raft::{RaftStatus, Role};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::local::Local;
-use crate::proposals::{Halt, WriteHealth};
-use crate::replication::{Backend, Barrier, Checksums, Handle, Progress, Standing};
-use crate::{cluster, corruption};
+use crate::corruption;
+use crate::proposals::Halt;
+use crate::replication::{Backend, Barrier, Handle, Standing};
+use crate::wait::until;
 
 /// Minimum time that a member gets to take over the leadership before the next one is asked; a tenth of the election
 /// timeout if that is longer, since it says how slow the network may be.
@@ -43,11 +45,8 @@ impl LeaderWatch {
     }
 
     /// Returns once the other members refuse this one because they have another lineage. Cancel safe.
-    pub async fn refused(mut self) {
-        if self.standing.wait_for(|standing| standing.is_refused).await.is_err() {
-            // The member has ended, which callers learn in other ways.
-            std::future::pending::<()>().await;
-        }
+    pub async fn refused(self) {
+        until(self.standing, |standing| standing.is_refused).await;
     }
 
     /// Returns whether there is a leader now.
@@ -56,11 +55,8 @@ impl LeaderWatch {
     }
 
     /// Returns once there has been no leader for three election timeouts. Cancel safe.
-    pub async fn lost(mut self) {
-        if self.leaderless.wait_for(|lost| *lost).await.is_err() {
-            // The member has ended, which callers learn in other ways.
-            std::future::pending::<()>().await;
-        }
+    pub async fn lost(self) {
+        until(self.leaderless, |lost| *lost).await;
     }
 
     /// Returns once there has been no leader for `time`, or this member has [halted](LeaderWatch::halted). Cancel safe.
@@ -90,28 +86,15 @@ impl LeaderWatch {
 pub struct Leadership {
     local: Arc<Local>,
     barrier: Barrier,
-    progress: Arc<Progress>,
-    checksums: Arc<Checksums>,
-    standing: watch::Receiver<Standing>,
     backend: Arc<dyn Backend>,
-    health: Arc<WriteHealth>,
     /// True if there has been no leader for three election timeouts.
     leaderless: watch::Sender<bool>,
 }
 
 impl Leadership {
     pub(crate) fn new(local: Arc<Local>, replication: &Handle) -> Leadership {
-        let Handle { barrier, progress, checksums, standing, backend, health, .. } = replication.clone();
-        Leadership {
-            local,
-            barrier,
-            progress,
-            checksums,
-            standing,
-            backend,
-            health,
-            leaderless: watch::Sender::new(false),
-        }
+        let Handle { barrier, backend, .. } = replication.clone();
+        Leadership { local, barrier, backend, leaderless: watch::Sender::new(false) }
     }
 
     /// Returns the newest term that this member knows.
@@ -134,11 +117,6 @@ impl Leadership {
         self.local.raft_status.borrow().leader
     }
 
-    /// Returns whether this member is the leader, as far as it knows.
-    pub(crate) fn is_leader(&self) -> bool {
-        self.local.raft_status.borrow().role == Role::Leader
-    }
-
     /// Returns the current term if this member is the leader.
     pub fn leader_term(&self) -> Option<u64> {
         leader_term(&self.local.raft_status.borrow())
@@ -146,16 +124,12 @@ impl Leadership {
 
     /// Waits until [`Leadership::leader_term`] differs from `term`. Cancel safe.
     pub async fn leader_term_changed(&self, term: Option<u64>) {
-        let mut status = self.local.raft_status.clone();
-        if status.wait_for(|status| leader_term(status) != term).await.is_err() {
-            // The driver has ended, which callers learn in other ways.
-            std::future::pending::<()>().await;
-        }
+        until(self.local.raft_status.clone(), |status| leader_term(status) != term).await;
     }
 
     /// Returns the index of the last log entry that this member knows to be committed.
     pub fn committed_index(&self) -> u64 {
-        self.progress.committed()
+        self.local.progress.committed()
     }
 
     /// Returns a watch for calls that require a leader.
@@ -163,7 +137,7 @@ impl Leadership {
         LeaderWatch {
             raft_status: self.local.raft_status.clone(),
             leaderless: self.leaderless.subscribe(),
-            standing: self.standing.clone(),
+            standing: self.local.standing.subscribe(),
         }
     }
 
@@ -185,21 +159,20 @@ impl Leadership {
         Box::pin(async move {
             let mut passed = pin!(async {
                 self.barrier.pass_eventually().await?;
-                let mut standing = self.standing.clone();
-                let serves = standing.wait_for(|standing| standing.has_begun && standing.may_serve()).await;
-                serves.map(drop).map_err(|_| EtcdError::Stopped)
+                until(self.local.standing.subscribe(), |standing| standing.has_begun && standing.may_serve()).await;
+                Ok::<_, EtcdError>(())
             });
             loop {
                 match timeout(CATCH_UP_LOG_INTERVAL, &mut passed).await {
                     Ok(Ok(())) => break,
-                    Ok(Err(_)) => match self.health.failure() {
+                    Ok(Err(_)) => match self.local.health.failure() {
                         Some(halt) => return Err(halt),
                         // The member is stopping, which its callers learn in other ways.
                         None => std::future::pending::<()>().await,
                     },
                     // Without a leader, a separate log line reports that.
                     Err(_) if self.leader().is_some() => {
-                        let progress = &self.progress;
+                        let progress = &self.local.progress;
                         let (applied, committed) = (progress.applied(), progress.committed());
                         info!("catching up before serving clients: applied {applied} of {committed} log entries");
                     }
@@ -207,8 +180,8 @@ impl Leadership {
                 }
             }
             // A journal has shown by itself that it continues the cache, and its leader may be gone.
-            let needs_answer = self.local.identity.journal_generation == 0;
-            while !corruption::compare_checksums(&self.local, &self.backend, &self.checksums).await && needs_answer {
+            let needs_answer = !self.local.is_on_journal();
+            while !corruption::compare_checksums(&self.local, &self.backend).await && needs_answer {
                 self.local.integrity.check()?;
                 info!("can't compare the data with the leader's yet: retrying before serving clients");
                 sleep(self.local.settings.election_timeout).await;
@@ -219,24 +192,12 @@ impl Leadership {
 
     /// Returns once there is a leader. Cancel safe.
     pub(crate) async fn wait_for_leader(&self) {
-        let mut raft_status = self.local.raft_status.clone();
-        if raft_status.wait_for(|status| status.leader.is_some()).await.is_err() {
-            // The driver has ended, which callers learn in other ways.
-            std::future::pending::<()>().await;
-        }
+        until(self.local.raft_status.clone(), |status| status.leader.is_some()).await;
     }
 
     /// Returns the index of the last log entry that was deleted. The log starts after it.
     pub fn log_start(&self) -> u64 {
-        self.progress.log_start()
-    }
-
-    /// Returns the commit index and the progress of the other members, or no members if this one is not the leader.
-    ///
-    /// # Errors
-    /// Returns `Stopped` if the driver has ended.
-    pub(crate) async fn followers(&self) -> Result<(u64, Vec<Follower>), EtcdError> {
-        self.backend.followers().await
+        self.local.progress.log_start()
     }
 
     /// Transfers leadership to another voter, and returns once that voter is the leader.
@@ -246,13 +207,13 @@ impl Leadership {
     /// `Timeout` if it does not take over.
     pub fn move_leader(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
         Box::pin(async move {
-            if !self.is_leader() {
+            if !self.local.is_leader() {
                 return Err(EtcdError::NotLeader);
             }
             if !self.local.view().members().voters().any(|voter| voter == to) {
                 return Err(EtcdError::BadLeaderTransferee);
             }
-            if to == self.local.identity.member_id {
+            if to == self.local.id() {
                 return Ok(());
             }
             self.backend.transfer_leadership(to).await?;
@@ -280,14 +241,14 @@ impl Leadership {
     /// Transfers leadership to another member if this one is the leader.
     pub fn transfer(&self, within: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if !self.is_leader() || self.reachable_voters().1 == 1 {
+            if !self.local.is_leader() || self.reachable_voters().1 == 1 {
                 return;
             }
             let Ok(Some(leader)) = timeout(within, self.ask_successors()).await else {
                 warn!("leadership transfer failed: writes wait for an election");
                 return;
             };
-            info!("transferred leadership to {}", cluster::name_of(&self.local.view(), leader));
+            info!("transferred leadership to {}", self.local.name_of(leader));
             // Writes that were forwarded to the new leader reach it before this read does. By the time the read is
             // answered, the other members know the new leader.
             let _ = timeout(within, self.barrier.pass()).await;
@@ -297,7 +258,7 @@ impl Leadership {
     /// Asks one member after the other to take over, and returns the new leader.
     async fn ask_successors(&self) -> Option<u64> {
         let patience = TAKE_OVER_TIME.max(self.local.settings.election_timeout / 10);
-        let own = self.local.identity.member_id;
+        let own = self.local.id();
         let mut raft_status = self.local.raft_status.clone();
         let mut successors = self.successors().await.into_iter().peekable();
         while let Some(next) = successors.next() {
@@ -318,7 +279,7 @@ impl Leadership {
 
     /// Returns the voters that can take over, the most suitable one first.
     async fn successors(&self) -> Vec<u64> {
-        let Ok((_, mut followers)) = self.followers().await else { return Vec::new() };
+        let Ok(ProgressResponse { mut followers, .. }) = self.backend.followers().await else { return Vec::new() };
         let view = self.local.view();
         let votes = |id| view.members().voters().any(|voter| voter == id);
         followers.retain(|follower| votes(follower.id) && self.backend.is_active(follower.id));

@@ -1,6 +1,5 @@
 //! Leases in a cluster: only the leader knows the remaining time of each lease, so the other members ask it.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -126,10 +125,7 @@ impl Leases {
     /// Returns `Timeout` if no leader answers in time, `Corrupt` if a relay took over before the leader was elected, or
     /// the failure of this member if it can't continue.
     pub fn renew<'a>(&'a self, ids: &'a [i64]) -> BoxFuture<'a, Result<Vec<i64>, ProposeError>> {
-        Box::pin(async move {
-            let there = |leader| self.backend.renew_leases(leader, ids);
-            self.by_leader(|| self.renew_here(ids), there).await
-        })
+        Box::pin(self.by_leader(move || self.renew_here(ids), move |leader| self.backend.renew_leases(leader, ids)))
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.
@@ -137,10 +133,9 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::renew`].
     pub fn time_left(&self, id: i64) -> BoxFuture<'_, Result<Option<Duration>, ProposeError>> {
-        Box::pin(async move {
-            let there = |leader| self.backend.lease_time_left(leader, id);
-            self.by_leader(|| self.time_left_here(id), there).await
-        })
+        Box::pin(
+            self.by_leader(move || self.time_left_here(id), move |leader| self.backend.lease_time_left(leader, id)),
+        )
     }
 
     /// Like [`Leases::renew`], but only on the leader.
@@ -148,8 +143,11 @@ impl Leases {
     /// # Errors
     /// Returns the errors of [`Leases::renew`], and `NotLeader` if this member is not the leader.
     pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<i64>, ProposeError> {
+        // The barrier in here also applies all acknowledged grants, so the lessor doesn't report a new lease as gone.
         self.confirm_leadership().await?;
         let ttls = self.lessor.renew(ids, || self.local.view()).await?;
+        // After the renewal, or a new checkpoint could record the old deadline. Before the answer, or the next leader
+        // could end the lease earlier than the client was promised.
         self.lessor.reset_checkpoints(ids, &self.proposer).await?;
         let view = self.local.view();
         Ok(ids.iter().zip(ttls).map(|(id, ttl)| if exists(&view, *id) { ttl } else { 0 }).collect())
@@ -215,7 +213,7 @@ impl Leases {
             let leader = self.local.raft_status.borrow().leader;
             match leader {
                 // The call may wait until an expired lease is revoked, however long that takes.
-                Some(leader) if leader == self.local.identity.member_id => match here().await {
+                Some(leader) if leader == self.local.id() => match here().await {
                     // This member has just lost leadership.
                     Err(ProposeError::Etcd(EtcdError::NotLeader)) => {}
                     done => return done,

@@ -8,16 +8,19 @@ use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::storagepb::Identity;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::{EtcdError, Revision};
-use stentor_raft::RaftStatus;
+use stentor_raft::{RaftStatus, Role};
 use stentor_state::auth::UserIdentity;
 use stentor_state::{Caller, Store, View};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::backpressure::Backpressure;
 use crate::clock::Clock;
 use crate::environment::Environment;
 use crate::integrity::Integrity;
 use crate::metrics::Metrics;
+use crate::proposals::WriteHealth;
+use crate::replication::{Checksums, Progress, Standing};
 use crate::settings::Settings;
 
 /// What a relay knows about its source. The member passes it on to its clients and to the other members.
@@ -35,7 +38,7 @@ pub trait SourceStatus: Send + Sync {
     fn forwarded_leases(&self) -> Vec<i64>;
 }
 
-/// The store of a member and its parameters, which all other handles share. Nothing here waits.
+/// The store of a member and its parameters, which all other handles and the tasks share. Nothing here waits.
 pub struct Local {
     /// The store. Write to it only through [`Writes`](crate::Writes).
     pub store: Arc<Store>,
@@ -52,7 +55,15 @@ pub struct Local {
     /// Slows writes down while this member or another one falls behind.
     pub backpressure: Backpressure,
     pub(crate) clock: Arc<Clock>,
+    /// Closed when the driver has ended.
     pub(crate) raft_status: watch::Receiver<RaftStatus>,
+    // These two change with every write, so they must not share cache lines with the fields that all calls read.
+    pub(crate) progress: Box<Progress>,
+    pub(crate) checksums: Box<Checksums>,
+    pub(crate) health: WriteHealth,
+    pub(crate) standing: watch::Sender<Standing>,
+    /// Cancelled when the store or another member reports that this one was removed. That never happens on a journal.
+    pub(crate) removed: CancellationToken,
     /// Set if the member is a relay.
     pub(crate) source: OnceLock<Arc<dyn SourceStatus>>,
 }
@@ -93,6 +104,24 @@ impl Local {
         }
         let mut status = self.raft_status.clone();
         Some(Box::pin(async move { drop(status.wait_for(|status| status.leader.is_some()).await) }))
+    }
+
+    /// Returns the id of this member.
+    pub(crate) fn id(&self) -> u64 {
+        self.identity.member_id
+    }
+
+    /// Returns whether this member is the leader, as far as it knows.
+    pub(crate) fn is_leader(&self) -> bool {
+        self.raft_status.borrow().role == Role::Leader
+    }
+
+    /// Returns the name and the id of a member for log lines.
+    pub(crate) fn name_of(&self, id: u64) -> String {
+        match self.view().members().get(id).map(|member| &member.name).filter(|name| !name.is_empty()) {
+            Some(name) => format!("{name} ({id:x})"),
+            None => format!("member {id:x}"),
+        }
     }
 
     /// Returns the ids of all other members.

@@ -5,18 +5,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use prometheus_client::metrics::histogram::Histogram;
 use stentor_metrics::GaugeGuard;
 use stentor_mvcc::snapshot::{SnapshotReader, Trailer};
 use stentor_mvcc::{Error, Hashed, KvHash};
+use stentor_proto::peerpb::HashKvResponse;
 use stentor_proto::{EtcdError, Revision};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::info;
 
 use super::local::Local;
-use crate::environment::Workers;
-use crate::replication::HashReport;
 use crate::threads::FairThreads;
 
 /// Maximum number of concurrent calls that read the whole store, for each kind of call.
@@ -25,30 +23,14 @@ const MAX_SCANS: usize = 4;
 /// Bytes of a snapshot (about 0.1 ms) that are hashed before the thread yields the CPU.
 const HASHED_AT_ONCE: usize = 128 << 10;
 
-/// Measures the duration of successful operations.
-struct Timed {
-    histogram: Histogram,
-    begun: Instant,
-}
-
-impl Timed {
-    fn begin(histogram: &Histogram) -> Timed {
-        Timed { histogram: histogram.clone(), begun: Instant::now() }
-    }
-
-    fn done(self) {
-        self.histogram.observe(self.begun.elapsed().as_secs_f64());
-    }
-}
-
 /// A snapshot that is being read, followed by its SHA-256.
 pub struct Snapshot {
     reader: SnapshotReader,
     /// `None` once the hash was returned.
     trailer: Option<Trailer>,
     threads: FairThreads,
-    workers: Workers,
-    timed: Timed,
+    local: Arc<Local>,
+    begun: Instant,
 }
 
 impl Snapshot {
@@ -68,7 +50,7 @@ impl Snapshot {
     /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
     pub fn next_chunk(self, max_bytes: usize) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
         Box::pin(async move {
-            let (threads, workers, mut snapshot) = (self.threads.clone(), self.workers, self);
+            let (threads, workers, mut snapshot) = (self.threads.clone(), self.local.environment.workers, self);
             let read = move || snapshot.read(max_bytes).map(|chunk| (snapshot, chunk));
             threads.run(workers, read).await?
         })
@@ -88,7 +70,7 @@ impl Snapshot {
 
     /// Records that the snapshot was sent completely.
     pub fn sent(self) {
-        self.timed.done();
+        self.local.metrics.disk.backend_snapshot_duration.observe(self.begun.elapsed().as_secs_f64());
     }
 }
 
@@ -137,14 +119,13 @@ impl Maintenance {
     ///
     /// # Errors
     /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
-    pub(crate) async fn hash_report(&self, at: Revision) -> Result<HashReport, Error> {
-        match self.hash(Hashed::History(at.get())).await {
-            Ok(KvHash { hash, compacted, .. }) => Ok(HashReport { hash: Some(hash), compacted }),
-            Err(Error::Refused(EtcdError::Compacted | EtcdError::FutureRev)) => {
-                Ok(HashReport { hash: None, compacted: self.local.view().compacted() })
-            }
-            Err(error) => Err(error),
-        }
+    pub(crate) async fn hash_report(&self, at: i64) -> Result<HashKvResponse, Error> {
+        let (hash, compacted) = match self.hash(Hashed::History(at)).await {
+            Ok(KvHash { hash, compacted, .. }) => (Some(hash), compacted),
+            Err(Error::Refused(EtcdError::Compacted | EtcdError::FutureRev)) => (None, self.local.view().compacted()),
+            Err(error) => return Err(error),
+        };
+        Ok(HashKvResponse { hash, compact_revision: compacted.map_or(-1, Revision::get) })
     }
 
     /// Computes a hash, unless the future is dropped. A client that gives up and tries again would otherwise occupy all
@@ -156,8 +137,9 @@ impl Maintenance {
         let waiting = Arc::downgrade(&caller);
         let hash = move || {
             // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
-            let (view, timed) = (store.view(), Timed::begin(&histogram));
-            view.hash(hashed, &|| waiting.strong_count() > 0).inspect(|_| timed.done())
+            let (view, begun) = (store.view(), Instant::now());
+            view.hash(hashed, &|| waiting.strong_count() > 0)
+                .inspect(|_| histogram.observe(begun.elapsed().as_secs_f64()))
         };
         self.hashes.run(self.local.environment.workers, hash).await?
     }
@@ -168,11 +150,11 @@ impl Maintenance {
     /// Returns the errors of [`Maintenance::hash_engine`].
     pub fn snapshot(&self, version: &'static str) -> BoxFuture<'_, Result<Snapshot, Error>> {
         Box::pin(async move {
-            let timed = Timed::begin(&self.local.metrics.disk.backend_snapshot_duration);
-            let (store, threads, workers) =
-                (self.local.store.clone(), self.snapshots.clone(), self.local.environment.workers);
-            let reader = threads.run(workers, move || store.snapshot(version)).await??;
-            Ok(Snapshot { reader, trailer: Some(Trailer::default()), threads, workers, timed })
+            let begun = Instant::now();
+            let local = self.local.clone();
+            let store = local.store.clone();
+            let reader = self.snapshots.run(local.environment.workers, move || store.snapshot(version)).await??;
+            Ok(Snapshot { reader, trailer: Some(Trailer::default()), threads: self.snapshots.clone(), local, begun })
         })
     }
 
@@ -185,12 +167,12 @@ impl Maintenance {
             let local = self.local.clone();
             // The work continues if the client disconnects, so it does its own reporting.
             let defragment = move || {
-                let timed = Timed::begin(&local.metrics.disk.backend_defrag_duration);
+                let begun = Instant::now();
                 let _running = GaugeGuard::increment(&local.metrics.disk.defrag_inflight);
                 info!("defragmentation started");
                 local.store.defragment()?;
                 info!("defragmentation finished");
-                timed.done();
+                local.metrics.disk.backend_defrag_duration.observe(begun.elapsed().as_secs_f64());
                 Ok(())
             };
             self.defragmentations.run(self.local.environment.workers, defragment).await?
@@ -203,7 +185,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::environment::Environment;
+    use crate::environment::{Environment, Workers};
     use crate::metrics::tests::metrics;
     use crate::node::Node;
     use crate::settings::Settings;

@@ -11,13 +11,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use stentor_invariants::bug;
 use stentor_proto::EtcdError;
+use stentor_proto::peerpb::ProgressResponse;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord, log_entry::Op};
-use stentor_raft::Follower;
 use stentor_state::{Answer, Caller, Members};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 pub use self::progress::MemberProgress;
@@ -47,8 +46,6 @@ pub struct Membership {
     leadership: Arc<Leadership>,
     barrier: Barrier,
     backend: Arc<dyn Backend>,
-    /// True if this member was removed from its cluster.
-    removed: watch::Receiver<bool>,
     /// Held during a membership change, so that only one is made at a time.
     reconfiguring: Mutex<()>,
     answerer: OnceLock<Answerer>,
@@ -62,7 +59,7 @@ impl Membership {
         leadership: Arc<Leadership>,
         replication: &Handle,
     ) -> Membership {
-        let Handle { barrier, backend, removed, .. } = replication.clone();
+        let Handle { barrier, backend, .. } = replication.clone();
         Membership {
             local,
             reads,
@@ -70,7 +67,6 @@ impl Membership {
             leadership,
             barrier,
             backend,
-            removed,
             reconfiguring: Mutex::default(),
             answerer: OnceLock::new(),
         }
@@ -78,30 +74,26 @@ impl Membership {
 
     /// Announces this member, unless the cluster knows all about it already. Also announces how far its log reaches, at
     /// the start and then from time to time, so that the others can tell if it returns with less.
-    pub(crate) async fn publish(self: Arc<Self>, stop: CancellationToken) {
-        let publishing = async {
-            loop {
-                self.leadership.wait_for_leader().await;
-                match self.try_publish().await {
-                    Ok(true) => break,
-                    Ok(false) => {}
-                    Err(error) => {
-                        warn!(%error, "can't publish this member's name and client URLs to the cluster yet: retrying");
-                    }
-                }
-                sleep(RETRY).await;
-            }
-            let mut published = self.local.view().revision();
-            loop {
-                sleep(PUBLISH_INTERVAL).await;
-                let revision = self.local.view().revision();
-                if revision != published && !self.local.other_members().is_empty() && self.publish_now(0).await.is_ok()
-                {
-                    published = revision;
+    pub(crate) async fn publish(self: Arc<Self>) {
+        loop {
+            self.leadership.wait_for_leader().await;
+            match self.try_publish().await {
+                Ok(true) => break,
+                Ok(false) => {}
+                Err(error) => {
+                    warn!(%error, "can't publish this member's name and client URLs to the cluster yet: retrying");
                 }
             }
-        };
-        stop.run_until_cancelled(publishing).await;
+            sleep(RETRY).await;
+        }
+        let mut published = self.local.view().revision();
+        loop {
+            sleep(PUBLISH_INTERVAL).await;
+            let revision = self.local.view().revision();
+            if revision != published && !self.local.other_members().is_empty() && self.publish_now(0).await.is_ok() {
+                published = revision;
+            }
+        }
     }
 
     /// Begins the lineage if there is none, and announces the name, the client URLs and the version of this member.
@@ -111,14 +103,7 @@ impl Membership {
         if self.barrier.pass().await.is_err() {
             return Ok(false);
         }
-        if store.view().awaits_lineage() {
-            // The first revision is derived from the time, so it must not depend on this member's clock alone.
-            self.local.clock.until_set().await;
-        }
-        let awaited = cluster::awaited_lineage(&store.view(), environment);
-        if let Some(op) = awaited {
-            self.writes.write(&Caller::Member, op).await?;
-        }
+        self.begin_awaited_lineage().await?;
         let (members, lineage) = (store.view().members().clone(), store.view().lineage());
         // The store doesn't contain this member yet, or no longer does.
         let Some(known) = members.get(identity.member_id) else { return Ok(false) };
@@ -142,8 +127,21 @@ impl Membership {
         Ok(true)
     }
 
+    /// Begins the lineage that the store awaits, if any. Several members may do so at once: the first entry wins.
+    pub(crate) async fn begin_awaited_lineage(&self) -> Result<(), ProposeError> {
+        if self.local.view().awaits_lineage() {
+            // The first revision is derived from the time, so it must not depend on this member's clock alone.
+            self.local.clock.until_set().await;
+        }
+        let awaited = cluster::awaited_lineage(&self.local.view(), &self.local.environment);
+        if let Some(op) = awaited {
+            self.writes.write(&Caller::Member, op).await?;
+        }
+        Ok(())
+    }
+
     async fn publish_now(&self, lineage_id: u64) -> Result<(), ProposeError> {
-        let record = self.own_record(&MemberRecord { id: self.local.identity.member_id, ..MemberRecord::default() });
+        let record = self.own_record(&MemberRecord { id: self.local.id(), ..MemberRecord::default() });
         let change = MemberChange { change: Some(Change::Publish(record)), lineage_id, ..MemberChange::default() };
         self.change_members(&Caller::Member, change).await.map(drop)
     }
@@ -174,7 +172,7 @@ impl Membership {
     ) -> BoxFuture<'a, Result<(MemberRecord, Vec<MemberRecord>), ProposeError>> {
         Box::pin(async move {
             let find_safe = |members: &Members| {
-                let now = (self.local.environment.wall_unix_ms)() / 1000;
+                let now = self.local.clock.unix_ms() / 1000;
                 let is_taken = |id| members.get(id).is_some() || members.is_removed(id);
                 let id = cluster::new_member_id(&peer_urls, &self.local.settings.initial_cluster_token, now, is_taken);
                 let member = MemberRecord { id, peer_urls: peer_urls.clone(), is_learner, ..MemberRecord::default() };
@@ -231,7 +229,7 @@ impl Membership {
     ) -> BoxFuture<'a, Result<Vec<MemberRecord>, ProposeError>> {
         Box::pin(async move {
             self.backend.check_reconfiguration()?;
-            let (committed, followers) = self.progress_of_all().await?;
+            let ProgressResponse { committed, followers } = self.progress_of_all().await?;
             let find_safe = |members: &Members| {
                 let may = may_promote(members, id, committed, &followers, self.local.settings.strict_reconfig_check);
                 if may == Err(EtcdError::LearnerNotReady) {
@@ -269,10 +267,10 @@ impl Membership {
     }
 
     /// Returns the commit index and the progress of all members, according to the leader.
-    async fn progress_of_all(&self) -> Result<(u64, Vec<Follower>), EtcdError> {
+    async fn progress_of_all(&self) -> Result<ProgressResponse, EtcdError> {
         let leader = self.leadership.leader().ok_or(EtcdError::NoLeader)?;
-        if leader == self.local.identity.member_id {
-            return self.leadership.followers().await;
+        if leader == self.local.id() {
+            return self.backend.followers().await;
         }
         let asked = timeout(self.local.settings.time_limit(), self.backend.progress(leader)).await;
         asked.unwrap_or_else(|_| Err(EtcdError::Timeout.into())).map_err(|error| {
@@ -301,7 +299,11 @@ impl Membership {
         }
     }
 
-    async fn change_members(&self, caller: &Caller, change: MemberChange) -> Result<Vec<MemberRecord>, ProposeError> {
+    pub(crate) async fn change_members(
+        &self,
+        caller: &Caller,
+        change: MemberChange,
+    ) -> Result<Vec<MemberRecord>, ProposeError> {
         match self.writes.write(caller, Op::Member(change)).await? {
             Answer::Members(members) => Ok(members),
             answer => Err(ProposeError::unexpected(&answer)),
@@ -312,11 +314,7 @@ impl Membership {
     /// they may need this member to learn of the removal. Cancel safe.
     pub fn removed(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let mut removed = self.removed.clone();
-            if removed.wait_for(|removed| *removed).await.is_err() {
-                // The applier has ended, which callers learn in other ways.
-                std::future::pending::<()>().await;
-            }
+            self.local.removed.cancelled().await;
             // Scripts wait for the first words, which are those of etcd.
             warn!(
                 "the member has been permanently removed from the cluster: to bring it back, add it as a new member \
@@ -333,7 +331,7 @@ impl Membership {
     }
 
     async fn is_removal_known(&self) -> bool {
-        let own = self.local.identity.member_id;
+        let own = self.local.id();
         let others: Vec<u64> = self.local.view().members().voters().filter(|id| *id != own).collect();
         let asked = others.iter().map(|id| timeout(self.local.settings.election_timeout, self.backend.members(*id)));
         let answers = futures::future::join_all(asked).await;

@@ -66,6 +66,8 @@ impl Reads {
         if consistency == Consistency::Linearizable {
             self.catch_up().await?;
         }
+        // The view and the check follow the barrier. An earlier view would lack the writes that it has waited for, and
+        // damage may be found meanwhile.
         self.local.integrity.check()?;
         Ok(self.local.view())
     }

@@ -18,8 +18,8 @@ use tracing::warn;
 
 use super::local::Local;
 use super::reads::Reads;
-use crate::proposals::{Halt, ProposeError, Proposer, WriteHealth};
-use crate::quota::{Growth, SpaceQuota};
+use crate::proposals::{Halt, ProposeError, Proposer};
+use crate::quota::Growth;
 use crate::replication::Handle;
 use crate::shares::{Proposals, work_of};
 
@@ -32,17 +32,15 @@ pub struct Writes {
     reads: Arc<Reads>,
     proposer: Proposer,
     proposals: Arc<Proposals>,
-    health: Arc<WriteHealth>,
-    pub(super) quota: SpaceQuota,
 }
 
 impl Writes {
     pub(crate) fn new(local: Arc<Local>, reads: Arc<Reads>, replication: &Handle) -> Writes {
-        let quota = SpaceQuota::new(local.settings.quota);
+        let quota = local.settings.quota;
         local.metrics.server.quota_backend_bytes.set(i64::try_from(quota.left(0)).unwrap_or(i64::MAX));
         let proposer = replication.proposer.clone();
         let proposals = Arc::new(Proposals::new(proposer.clone()));
-        Writes { local, reads, proposer, proposals, health: replication.health.clone(), quota }
+        Writes { local, reads, proposer, proposals }
     }
 
     /// Proposes a write that has passed validation. If the answer refers to pairs that it doesn't contain, the caller
@@ -109,14 +107,8 @@ impl Writes {
             if status.role != Role::Leader {
                 return Err(EtcdError::NotLeader.into());
             }
-            let entry = LogEntry {
-                // The lists of two leaders must not be mixed.
-                only_in_term: status.term,
-                by_member: true,
-                op: Some(Op::Relayed(changes)),
-                ..LogEntry::default()
-            };
-            match self.proposer.propose(entry).await? {
+            // The lists of two leaders must not be mixed.
+            match self.proposer.propose(status.term, Op::Relayed(changes)).await? {
                 Answer::Relayed(revision) => Ok(revision),
                 Answer::Nothing => Err(EtcdError::NotLeader.into()),
                 answer => Err(ProposeError::unexpected(&answer)),
@@ -133,22 +125,22 @@ impl Writes {
 
     /// Returns the error that keeps the member from writing, temporary or permanent.
     pub fn obstacle(&self) -> Option<Halt> {
-        self.health.obstacle()
+        self.local.health.obstacle()
     }
 
     /// Returns the time since the member could last write, or `None` if it can write.
     pub fn unable_to_write_for(&self) -> Option<Duration> {
-        self.health.unable_for()
+        self.local.health.unable_for()
     }
 
     /// Waits for a failure after which this member can't write until it is restarted. Cancel safe.
     pub async fn failed(&self) -> Halt {
-        self.health.failed().await
+        self.local.health.failed().await
     }
 
     /// Returns the space quota in bytes, or 0 if there is none.
     pub fn quota_bytes(&self) -> u64 {
-        self.quota.bytes()
+        self.local.settings.quota.bytes()
     }
 
     /// Refuses a write that exceeds the quota, and raises the alarm.
@@ -157,20 +149,21 @@ impl Writes {
     /// Returns `NoSpace` if the write is refused.
     pub async fn check_space(&self, growth: Growth<'_>) -> Result<(), ProposeError> {
         let view = self.local.view();
+        let quota = self.local.settings.quota;
         let used = view.used_bytes();
         let overwrites = |put: &PutRequest| view.pair_at(&put.key, view.revision()).is_ok_and(|pair| pair.is_some());
-        if self.quota.fits(growth, used) || self.quota.fits_head_room(growth, used) && growth.all_puts(&overwrites) {
+        if quota.fits(growth, used) || quota.fits_head_room(growth, used) && growth.all_puts(&overwrites) {
             return Ok(());
         }
         // A write that is too large for an almost empty store is no reason to refuse others.
-        if !self.quota.is_well_above(used) {
+        if !quota.is_well_above(used) {
             self.raise(self.space_alarm()).await;
         }
         Err(EtcdError::NoSpace.into())
     }
 
     pub(super) fn space_alarm(&self) -> Alarm {
-        Alarm { member_id: self.local.identity.member_id, kind: AlarmKind::NoSpace }
+        Alarm { member_id: self.local.id(), kind: AlarmKind::NoSpace }
     }
 
     /// Raises an alarm, unless it is already active.

@@ -1,8 +1,8 @@
 //! Messages and events about other members, which the driver of the replica processes.
 
-use stentor_proto::peerpb::{LogSummary, WitnessResponse};
+use stentor_proto::peerpb::{LogSummary, ProgressResponse, WitnessResponse};
 use stentor_raft::log::LogPosition;
-use stentor_raft::{Follower, InvalidMessage, Membership, Message};
+use stentor_raft::{InvalidMessage, Membership, Message};
 use tokio::sync::oneshot;
 
 use super::received_store::ReceivedStore;
@@ -27,7 +27,7 @@ pub(crate) enum Event {
     /// The store was flushed, so the log can delete more entries.
     Flushed,
     /// Requests the progress of the other members. Empty unless this is the leader.
-    Followers(oneshot::Sender<(u64, Vec<Follower>)>),
+    Followers(oneshot::Sender<ProgressResponse>),
     /// Requests a floor for a member that has lost its data. Not answered if this member can't commit one.
     Rejoin(u64, oneshot::Sender<LogPosition>),
     /// Requests a summary of the log, and a committed entry that the given member is known to have had.

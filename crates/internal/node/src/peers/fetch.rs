@@ -10,7 +10,6 @@ use tracing::warn;
 
 use super::Peers;
 use crate::integrity::Damage;
-use crate::node::Node;
 use crate::replication::{Backend as _, Progress};
 
 /// Election timeouts for which a member waits for a leader, whose store is the newest.
@@ -19,11 +18,11 @@ const LEADER_TIMEOUTS: u32 = 3;
 impl Peers {
     /// Runs until this member has a store. Without a leader it asks all members: the only one with a store may lag, and
     /// so be unable to win an election.
-    pub(crate) async fn fetch_store(self: Arc<Self>, node: Arc<Node>) {
-        let progress = &node.replication.progress;
-        let patience = node.local.settings.election_timeout * LEADER_TIMEOUTS;
-        let mut status = node.replication.raft_status.clone();
-        let check_at = Instant::now() + node.local.settings.store_patience();
+    pub(crate) async fn fetch_store(self: Arc<Self>) {
+        let progress = &self.local.progress;
+        let patience = self.local.settings.election_timeout * LEADER_TIMEOUTS;
+        let mut status = self.local.raft_status.clone();
+        let check_at = Instant::now() + self.local.settings.store_patience();
         for failures in 0.. {
             let _ = timeout(patience, status.wait_for(|status| status.leader.is_some())).await;
             let RaftStatus { leader, .. } = *status.borrow();
@@ -33,7 +32,7 @@ impl Peers {
                 if progress.applied() == 0
                     && let Err(error) = self.ask_for_store(id, progress).await
                 {
-                    reasons.push(format!("{}: {}", self.shared.name_of(id), error.message()));
+                    reasons.push(format!("{}: {}", self.local.name_of(id), error.message()));
                 }
             }
             if progress.applied() > 0 {
@@ -41,9 +40,9 @@ impl Peers {
             }
             // With a leader, this vote may be needed, and a good store exists.
             if status.borrow().leader.is_none() && Instant::now() >= check_at {
-                return node.integrity.report(Damage::Unreplaced);
+                return self.local.integrity.report(Damage::Unreplaced);
             }
-            let pause = self.shared.backoff(failures);
+            let pause = self.context.backoff(failures);
             warn!(
                 reason = reasons.join("; "),
                 retry_in = ?pause,
@@ -59,7 +58,7 @@ impl Peers {
         if !self.is_active(id) {
             return Err(Status::unavailable("it can't be reached, or has another history"));
         }
-        let sender = Some(self.shared.sender(id));
+        let sender = Some(self.context.sender(id));
         let request = SendStoreRequest { sender, log_start: progress.log_start(), committed: progress.committed() };
         self.client(id)?.send_store(request).await.map(drop)
     }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Lineage;
-use stentor_state::{Store, View};
-use tokio::sync::watch;
+use stentor_state::View;
 use tokio::time::Instant;
 use tonic::Status;
 use tracing::{error, warn};
 
 use crate::cluster::has_started;
+use crate::node::Local;
 use crate::replication::Standing;
 
 /// Message for a member of another lineage.
@@ -69,7 +69,6 @@ fn is_shared(a: Lineage, b: Lineage) -> bool {
 pub(super) struct Refusals {
     /// A refusal lasts until the other member accepts this one, even if it becomes unreachable.
     by_member: Mutex<BTreeMap<u64, Refusal>>,
-    pub(super) standing: watch::Sender<Standing>,
 }
 
 struct Refusal {
@@ -79,18 +78,19 @@ struct Refusal {
 
 impl Refusals {
     /// Notes that the link to a member has failed with `status`, which may be a refusal.
-    pub(super) fn failed(&self, store: &Store, by: u64, name: &str, status: &Status) {
+    pub(super) fn failed(&self, local: &Local, by: u64, status: &Status) {
         let reason = status.message();
         if ![FOREIGN, SUPERSEDED, EtcdError::ClusterIDMismatch.text()].contains(&reason) {
             return;
         }
-        let (now, was_refused) = (Instant::now(), self.standing.borrow().is_refused);
+        let (now, was_refused) = (Instant::now(), local.standing.borrow().is_refused);
         let mut by_member = self.by_member.lock();
         let recent = by_member.get(&by).map(|last| last.logged).filter(|logged| now < *logged + LOG_INTERVAL);
         by_member.insert(by, Refusal { is_superseded: reason == SUPERSEDED, logged: recent.unwrap_or(now) });
         drop(by_member);
-        self.update(store);
-        let is_refused = self.standing.borrow().is_refused;
+        self.update(local);
+        let name = local.name_of(by);
+        let is_refused = local.standing.borrow().is_refused;
         if is_refused && (recent.is_none() || !was_refused) {
             error!(reason, help = HELP, "not serving clients, because {name} has the data of another lineage");
         } else if recent.is_none() {
@@ -99,16 +99,16 @@ impl Refusals {
     }
 
     /// Notes that a member has accepted this one.
-    pub(super) fn accepted(&self, store: &Store, by: u64) {
+    pub(super) fn accepted(&self, local: &Local, by: u64) {
         self.by_member.lock().remove(&by);
-        self.update(store);
+        self.update(local);
     }
 
     /// Determines the standing again.
-    pub(super) fn update(&self, store: &Store) {
+    pub(super) fn update(&self, local: &Local) {
         // The view is taken under the lock, so that an older state never overwrites a newer one.
         let by_member = self.by_member.lock();
-        let view = store.view();
+        let view = local.view();
         let voters = view.members().voters().count();
         let accepting = view.members().voters().filter(|id| !by_member.contains_key(id)).count();
         let is_superseded =
@@ -118,7 +118,7 @@ impl Refusals {
             is_awaited: view.awaits_lineage(),
             is_refused: is_superseded || (accepting < voters && accepting <= voters / 2),
         };
-        self.standing.send_if_modified(|standing| std::mem::replace(standing, now) != now);
+        local.standing.send_if_modified(|standing| std::mem::replace(standing, now) != now);
     }
 }
 

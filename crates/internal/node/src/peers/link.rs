@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_proto::peerpb::{MessagesRequest, RaftMessage, Sender};
+use stentor_proto::peerpb::{MessagesRequest, RaftMessage};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -15,8 +15,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use tracing::{info, warn};
 
+use super::context::{LinkContext, REMOVED};
 use super::event::Event;
-use super::shared::{REMOVED, Shared};
 use crate::metrics::Outgoing;
 use crate::replication::Mark;
 
@@ -34,12 +34,17 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A link to one member; its task ends when this is dropped.
 pub(super) struct Link {
-    urls: Vec<String>,
+    remote: Arc<Remote>,
     queue: mpsc::Sender<RaftMessage>,
-    is_active: Arc<AtomicBool>,
-    unary: Arc<Mutex<UnaryChannel>>,
-    metrics: Outgoing,
     _task: AbortOnDropHandle<()>,
+}
+
+/// What a link and its task know about their member.
+struct Remote {
+    urls: Vec<String>,
+    is_active: AtomicBool,
+    unary: Mutex<UnaryChannel>,
+    metrics: Outgoing,
 }
 
 /// Channel for calls outside of the stream, to the address of the last connection.
@@ -49,42 +54,34 @@ struct UnaryChannel {
 }
 
 impl Link {
-    pub(super) fn open(shared: Arc<Shared>, to: u64, urls: Vec<String>) -> Link {
+    pub(super) fn open(context: Arc<LinkContext>, to: u64, urls: Vec<String>) -> Link {
         let (queue, messages) = mpsc::channel(MAX_WAITING_MESSAGES);
-        let is_active = Arc::new(AtomicBool::new(false));
         let url = urls.first().cloned().unwrap_or_default();
-        let channel = shared.parts.environment.dialer.channel(&url);
-        let unary = Arc::new(Mutex::new(UnaryChannel { url, channel }));
-        let metrics = shared.parts.metrics.network.outgoing(to);
-        let task = LinkTask {
-            shared,
-            to,
-            urls: urls.clone(),
-            messages,
-            is_active: is_active.clone(),
-            unary: unary.clone(),
-            metrics: metrics.clone(),
-        };
-        Link { urls, queue, is_active, unary, metrics, _task: AbortOnDropHandle::new(tokio::spawn(task.run())) }
+        let channel = context.local.environment.dialer.channel(&url);
+        let unary = Mutex::new(UnaryChannel { url, channel });
+        let metrics = context.local.metrics.network.outgoing(to);
+        let remote = Arc::new(Remote { urls, is_active: AtomicBool::new(false), unary, metrics });
+        let task = LinkTask { remote: remote.clone(), context, to, messages };
+        Link { remote, queue, _task: AbortOnDropHandle::new(tokio::spawn(task.run())) }
     }
 
     pub(super) fn urls(&self) -> &[String] {
-        &self.urls
+        &self.remote.urls
     }
 
     pub(super) fn send(&self, message: RaftMessage) {
         // Messages beyond the capacity of the queue are dropped, as the network may do.
         if self.queue.try_send(message).is_err() {
-            self.metrics.failures.inc();
+            self.remote.metrics.failures.inc();
         }
     }
 
     pub(super) fn channel(&self) -> Result<Channel, Status> {
-        self.unary.lock().channel.clone()
+        self.remote.unary.lock().channel.clone()
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.is_active.load(Ordering::Relaxed)
+        self.remote.is_active.load(Ordering::Relaxed)
     }
 }
 
@@ -95,58 +92,55 @@ pub(super) async fn in_time<T>(call: impl Future<Output = Result<Response<T>, St
 }
 
 struct LinkTask {
-    shared: Arc<Shared>,
+    remote: Arc<Remote>,
+    context: Arc<LinkContext>,
     to: u64,
-    urls: Vec<String>,
     messages: mpsc::Receiver<RaftMessage>,
-    is_active: Arc<AtomicBool>,
-    unary: Arc<Mutex<UnaryChannel>>,
-    metrics: Outgoing,
 }
 
 impl LinkTask {
     async fn run(mut self) {
         let mut failures = 0_usize;
         loop {
-            let url = self.urls.get(failures % self.urls.len().max(1)).cloned().unwrap_or_default();
+            let url = self.remote.urls.get(failures % self.remote.urls.len().max(1)).cloned().unwrap_or_default();
             let error =
                 self.connect(&url).await.err().unwrap_or_else(|| Status::unavailable("closed by the other member"));
-            if self.is_active.swap(false, Ordering::Relaxed) {
-                warn!(url, error = error.message(), "lost the connection to {}", self.shared.name_of(self.to));
+            if self.remote.is_active.swap(false, Ordering::Relaxed) {
+                warn!(url, error = error.message(), "lost the connection to {}", self.context.local.name_of(self.to));
                 failures = 0;
             } else if failures == 0 {
-                info!(url, error = error.message(), "can't connect to {} yet", self.shared.name_of(self.to));
+                info!(url, error = error.message(), "can't connect to {} yet", self.context.local.name_of(self.to));
             }
             failures += 1;
-            self.shared.refusals.failed(&self.shared.parts.store, self.to, &self.shared.name_of(self.to), &error);
+            self.context.refusals.failed(&self.context.local, self.to, &error);
             if error.code() == Code::FailedPrecondition && error.message() == REMOVED {
-                self.shared.parts.removed.send_if_modified(|removed| !std::mem::replace(removed, true));
+                self.context.local.removed.cancel();
             }
             // An error means that the driver has ended. Then this task ends soon, too.
-            let _ = self.shared.parts.events.send(Event::Unreachable(self.to)).await;
+            let _ = self.context.send(Event::Unreachable(self.to)).await;
             self.pause().await;
         }
     }
 
     /// Waits for the next attempt.
     async fn pause(&mut self) {
-        sleep(self.shared.pause()).await;
+        sleep(self.context.pause()).await;
         // Raft has replaced these messages by newer ones.
         while self.messages.try_recv().is_ok() {
-            self.metrics.failures.inc();
+            self.remote.metrics.failures.inc();
         }
     }
 
     /// Waits until nothing speaks against sending messages, and sends them until something does or the connection breaks.
     async fn connect(&mut self, url: &str) -> Result<(), Status> {
-        let shared = self.shared.clone();
+        let context = self.context.clone();
         let to = self.to;
-        let mut witness = PeerClient::new(shared.parts.environment.dialer.channel(url)?);
-        let mut doubts = shared.doubts.subscribe();
+        let mut witness = PeerClient::new(context.local.environment.dialer.channel(url)?);
+        let mut doubts = context.doubts.subscribe();
         let mut logged = None;
-        while let Some(objection) = shared.consult(to, &mut witness).await? {
+        while let Some(objection) = context.consult(to, &mut witness).await? {
             if logged.replace(objection) != Some(objection) {
-                warn!(reason = %objection, "sending no messages to {}", shared.name_of(to));
+                warn!(reason = %objection, "sending no messages to {}", context.local.name_of(to));
             }
             self.pause().await;
         }
@@ -154,11 +148,11 @@ impl LinkTask {
         let objecting = async {
             while doubts.changed().await.is_ok() {
                 // A call that is stuck behind entries says nothing, and the stream notices a broken connection.
-                if let Ok(Some(objection)) = shared.consult(to, &mut witness).await {
+                if let Ok(Some(objection)) = context.consult(to, &mut witness).await {
                     return Err(Status::unavailable(objection.to_string()));
                 }
                 // Limits the calls that forged messages can cause.
-                sleep(shared.pause()).await;
+                sleep(context.pause()).await;
             }
             Ok(())
         };
@@ -171,51 +165,37 @@ impl LinkTask {
 
     async fn forward(&mut self, url: &str, mut client: PeerClient<Channel>) -> Result<(), Status> {
         let (requests, outgoing) = mpsc::channel(MAX_WAITING_REQUESTS);
-        let mut told = self.shared.sender(self.to);
-        let gone = |_| Status::unavailable("the connection was closed");
-        requests
-            .try_send(MessagesRequest { sender: Some(told), ..MessagesRequest::default() })
-            .map_err(|_| gone(()))?;
+        let mut told = self.context.sender(self.to);
+        let gone = || Status::unavailable("the connection was closed");
+        requests.try_send(MessagesRequest { sender: Some(told), ..MessagesRequest::default() }).map_err(|_| gone())?;
         let mut ended = in_time(client.messages(ReceiverStream::new(outgoing))).await?;
-        self.is_active.store(true, Ordering::Relaxed);
-        if self.unary.lock().url != url {
-            let channel = self.shared.parts.environment.dialer.channel(url);
-            *self.unary.lock() = UnaryChannel { url: url.to_owned(), channel };
+        self.remote.is_active.store(true, Ordering::Relaxed);
+        if self.remote.unary.lock().url != url {
+            let channel = self.context.local.environment.dialer.channel(url);
+            *self.remote.unary.lock() = UnaryChannel { url: url.to_owned(), channel };
         }
         // Scripts wait for these words of etcd.
-        info!(peer = self.shared.name_of(self.to), url, "established TCP streaming connection with remote peer");
-        loop {
-            tokio::select! {
-                biased;
-                end = ended.message() => {
-                    if end?.is_none() {
-                        return Ok(());
-                    }
-                }
-                place = requests.reserve() => {
-                    let place = place.map_err(|_| gone(()))?;
-                    tokio::select! {
-                        biased;
-                        end = ended.message() => {
-                            if end?.is_none() {
-                                return Ok(());
-                            }
-                        }
-                        first = self.messages.recv() => {
-                            let Some(first) = first else { return Ok(()) };
-                            let request = self.gather(first);
-                            place.send(MessagesRequest { sender: self.changed_sender(&mut told), ..request });
-                        }
-                    }
-                }
+        info!(peer = self.context.local.name_of(self.to), url, "established TCP streaming connection with remote peer");
+        let closing = async {
+            while ended.message().await?.is_some() {}
+            Ok(())
+        };
+        let sending = async {
+            loop {
+                // Waits for room first, so that all messages that arrive meanwhile share a request.
+                let place = requests.reserve().await.map_err(|_| gone())?;
+                let Some(first) = self.messages.recv().await else { return Ok(()) };
+                // A lineage may begin at any time.
+                let now = self.context.sender(self.to);
+                let sender = (std::mem::replace(&mut told, now) != now).then_some(now);
+                place.send(MessagesRequest { sender, ..self.gather(first) });
             }
+        };
+        tokio::select! {
+            biased;
+            result = closing => result,
+            result = sending => result,
         }
-    }
-
-    /// Returns the sender if it differs from what the other member was `told`, since a lineage may begin at any time.
-    fn changed_sender(&self, told: &mut Sender) -> Option<Sender> {
-        let now = self.shared.sender(self.to);
-        (std::mem::replace(told, now) != now).then_some(now)
     }
 
     /// Combines all queued messages into one request.
@@ -228,8 +208,8 @@ impl LinkTask {
             messages.push(message);
             next = if bytes < REQUEST_BYTES { self.messages.try_recv().ok() } else { None };
         }
-        self.metrics.bytes.inc_by(bytes as u64);
-        let Mark { index: applied, checksum } = self.shared.parts.checksums.newest().unwrap_or_default();
+        self.remote.metrics.bytes.inc_by(bytes as u64);
+        let Mark { index: applied, checksum } = self.context.local.checksums.newest().unwrap_or_default();
         MessagesRequest { sender: None, messages, applied, checksum }
     }
 }

@@ -11,6 +11,7 @@
 //! - `witnesses.rs`: compares the logs of two members before they exchange messages.
 
 mod calls;
+mod context;
 mod event;
 mod fetch;
 pub(crate) mod lineage;
@@ -18,11 +19,9 @@ mod link;
 mod outgoing;
 mod received_store;
 mod rejections;
-mod shared;
 mod witnesses;
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,34 +31,37 @@ use parking_lot::Mutex;
 use stentor_proto::peerpb::MembersResponse;
 use stentor_proto::storagepb::MemberRecord;
 use stentor_raft::Message;
-use stentor_state::{Members, Store};
-use tokio::sync::watch;
+use stentor_state::Store;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
+pub(crate) use self::context::REMOVED;
 pub(crate) use self::event::Event;
 pub(crate) use self::received_store::ReceivedStore;
-pub(crate) use self::shared::{Parts, REMOVED};
 pub(crate) use self::witnesses::held_in_log;
+use context::LinkContext;
 use lineage::Refusals;
 use link::Link;
 use rejections::Rejections;
-use shared::Shared;
 
 use crate::effects::{Effect, Subscriber};
-use crate::replication::{Checksums, Standing};
+use crate::node::Local;
 
 /// Maximum time for a member to return the addresses of another one.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The links to the other members.
 pub(crate) struct Peers {
-    shared: Arc<Shared>,
+    local: Arc<Local>,
+    pub(crate) context: Arc<LinkContext>,
+    /// Result of [`held_in_log`] at the start.
+    held_in_log: BTreeMap<u64, u64>,
     links: Mutex<BTreeMap<u64, Link>>,
     /// Tasks that send a store, by receiver.
     snapshots: Mutex<BTreeMap<u64, AbortOnDropHandle<()>>>,
-    rejections: Rejections,
+    pub(crate) rejections: Rejections,
     /// Time of the last search for an unknown member. One search serves all waiting callers, since any caller can claim
     /// to be a new member.
     last_look: tokio::sync::Mutex<Option<Instant>>,
@@ -67,38 +69,41 @@ pub(crate) struct Peers {
 
 impl Peers {
     /// Creates the links, of which there are none at first.
-    pub(crate) fn new(parts: Parts) -> Peers {
+    pub(crate) fn new(local: Arc<Local>, events: mpsc::Sender<Event>, held_in_log: BTreeMap<u64, u64>) -> Peers {
         Peers {
-            rejections: Rejections::new(parts.metrics.clone()),
-            shared: Arc::new(Shared {
-                parts,
+            rejections: Rejections::new(local.metrics.clone()),
+            context: Arc::new(LinkContext {
+                local: local.clone(),
+                events,
                 refusals: Refusals::default(),
                 doubts: watch::Sender::default(),
                 failed_transfers: Mutex::default(),
             }),
+            local,
+            held_in_log,
             links: Mutex::default(),
             snapshots: Mutex::default(),
             last_look: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Maintains links to exactly these members, except this one.
-    pub(crate) fn set_members(&self, members: &Members) {
-        self.shared.refusals.update(&self.shared.parts.store);
-        let own = self.shared.parts.identity.member_id;
+    /// Maintains links to exactly the other members in the store.
+    pub(crate) fn update_members(&self) {
+        self.context.refusals.update(&self.local);
+        let view = self.local.view();
+        let members = view.members();
+        let own = self.local.id();
         let mut links = self.links.lock();
         links.retain(|id, link| members.get(*id).is_some_and(|member| member.peer_urls == link.urls()));
         for member in members.iter().filter(|member| member.id != own) {
             links
                 .entry(member.id)
-                .or_insert_with(|| Link::open(self.shared.clone(), member.id, member.peer_urls.clone()));
+                .or_insert_with(|| Link::open(self.context.clone(), member.id, member.peer_urls.clone()));
         }
         self.snapshots.lock().retain(|id, _| members.get(*id).is_some());
-    }
-
-    /// Returns where this member stands with its lineage, now and later.
-    pub(crate) fn standing(&self) -> watch::Receiver<Standing> {
-        self.shared.refusals.standing.subscribe()
+        if members.is_removed(own) {
+            self.local.removed.cancel();
+        }
     }
 
     /// Returns whether there is a link to a member.
@@ -114,11 +119,11 @@ impl Peers {
     /// Returns whether `id` is another member of this cluster. The store may not contain a member that joined a moment
     /// ago, so the known members are asked as well. Cancel safe.
     pub(crate) async fn is_member(&self, id: u64) -> bool {
-        let parts = &self.shared.parts;
-        if id == parts.identity.member_id {
+        let local = &self.local;
+        if id == local.id() {
             return false;
         }
-        if parts.store.view().members().get(id).is_some() || self.knows(id) {
+        if local.view().members().get(id).is_some() || self.knows(id) {
             return true;
         }
         self.look_up(id).await;
@@ -130,7 +135,7 @@ impl Peers {
     pub(crate) async fn look_up(&self, id: u64) {
         let arrived = Instant::now();
         let mut last_look = self.last_look.lock().await;
-        let is_removed = self.shared.parts.store.view().members().is_removed(id);
+        let is_removed = self.local.view().members().is_removed(id);
         if self.knows(id) || is_removed || last_look.is_some_and(|began| began > arrived) {
             return;
         }
@@ -151,7 +156,7 @@ impl Peers {
 
     /// Creates links to the members in `answer` that this member doesn't know.
     fn link_to_new(&self, answer: MembersResponse) {
-        let Parts { identity, store, .. } = &self.shared.parts;
+        let Local { identity, store, .. } = &*self.local;
         if answer.cluster_id != identity.cluster_id {
             return;
         }
@@ -159,23 +164,8 @@ impl Peers {
         let is_new = |member: &MemberRecord| member.id != identity.member_id && !view.members().is_removed(member.id);
         let mut links = self.links.lock();
         for member in answer.members.into_iter().filter(is_new) {
-            links.entry(member.id).or_insert_with(|| Link::open(self.shared.clone(), member.id, member.peer_urls));
+            links.entry(member.id).or_insert_with(|| Link::open(self.context.clone(), member.id, member.peer_urls));
         }
-    }
-
-    /// Returns the wall-clock time in milliseconds since 1970.
-    pub(crate) fn wall_unix_ms(&self) -> u64 {
-        (self.shared.parts.environment.wall_unix_ms)()
-    }
-
-    /// Returns the recent checksums of this member.
-    pub(crate) fn checksums(&self) -> &Checksums {
-        &self.shared.parts.checksums
-    }
-
-    /// Counts a rejected message, and may log it. `reason` is the label of the metric.
-    pub(crate) fn reject(&self, from: u64, reason: &'static str, error: &dyn Display) {
-        self.rejections.add(from, reason, error);
     }
 
     /// Aborts all transfers of stores to other members.
@@ -195,7 +185,9 @@ impl Peers {
         for message in messages {
             let to = message.to();
             if message.is_snapshot() {
-                self.send_snapshot(to, links.get(&to).map(Link::urls), message);
+                let urls = links.get(&to).map(|link| link.urls().to_vec()).unwrap_or_default();
+                let sending = tokio::spawn(outgoing::send_snapshot(self.context.clone(), to, urls, message));
+                self.snapshots.lock().insert(to, AbortOnDropHandle::new(sending));
                 continue;
             }
             let Some(link) = links.get(&to) else {
@@ -212,24 +204,14 @@ impl Peers {
     /// Sends the store to a member that has asked for it.
     pub(crate) async fn send_store(&self, to: u64) -> Result<(), tonic::Status> {
         let urls = self.links.lock().get(&to).map(|link| link.urls().to_vec()).unwrap_or_default();
-        outgoing::send(&self.shared, to, &urls, None).await
-    }
-
-    fn send_snapshot(&self, to: u64, urls: Option<&[String]>, message: Message) {
-        let (shared, urls) = (self.shared.clone(), urls.map(<[String]>::to_vec).unwrap_or_default());
-        let sending = tokio::spawn(outgoing::send_snapshot(shared, to, urls, message));
-        self.snapshots.lock().insert(to, AbortOnDropHandle::new(sending));
+        outgoing::send(&self.context, to, &urls, None).await
     }
 }
 
 impl Subscriber for Peers {
-    fn notify(&self, effect: Effect<'_>, store: &Store) {
+    fn notify(&self, effect: Effect<'_>, _: &Store) {
         if matches!(effect, Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced) {
-            let (view, parts) = (store.view(), &self.shared.parts);
-            self.set_members(view.members());
-            if view.members().is_removed(parts.identity.member_id) {
-                parts.removed.send_if_modified(|removed| !std::mem::replace(removed, true));
-            }
+            self.update_members();
         }
     }
 }

@@ -16,10 +16,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::{info, warn};
 
+use super::context::LinkContext;
 use super::event::Event;
-use super::shared::Shared;
 use crate::cluster::membership;
 use crate::environment::Workers;
+use crate::status::internal;
 
 /// Maximum number of bytes of the store in one request.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -29,26 +30,31 @@ const STALL_TIME: Duration = Duration::from_secs(60);
 
 /// Sends the store that Raft has announced, and reports the result to the driver. Raft repeats a failed transfer at
 /// once, so a failure is reported only after a pause.
-pub(super) async fn send_snapshot(shared: Arc<Shared>, to: u64, urls: Vec<String>, message: Message) {
-    let sent = send(&shared, to, &urls, Some(message)).await;
-    let failures = shared.failed_transfers.lock().remove(&to).unwrap_or(0);
+pub(super) async fn send_snapshot(context: Arc<LinkContext>, to: u64, urls: Vec<String>, message: Message) {
+    let sent = send(&context, to, &urls, Some(message)).await;
+    let failures = context.failed_transfers.lock().remove(&to).unwrap_or(0);
     if let Err(error) = &sent {
-        shared.failed_transfers.lock().insert(to, failures.saturating_add(1));
-        let pause = shared.backoff(failures);
-        warn!(error = error.message(), retry_in = ?pause, "can't send the store to {}", shared.name_of(to));
+        context.failed_transfers.lock().insert(to, failures.saturating_add(1));
+        let pause = context.backoff(failures);
+        warn!(error = error.message(), retry_in = ?pause, "can't send the store to {}", context.local.name_of(to));
         sleep(pause).await;
     }
     // The driver may have stopped.
-    let _ = shared.parts.events.send(Event::SnapshotSent(to, sent.is_ok())).await;
+    let _ = context.send(Event::SnapshotSent(to, sent.is_ok())).await;
 }
 
 /// Sends the current store to the first URL that takes it.
-pub(super) async fn send(shared: &Shared, to: u64, urls: &[String], message: Option<Message>) -> Result<(), Status> {
+pub(super) async fn send(
+    context: &LinkContext,
+    to: u64,
+    urls: &[String],
+    message: Option<Message>,
+) -> Result<(), Status> {
     let mut reasons = Vec::new();
     for url in urls {
-        match try_send(shared, to, url, message.clone()).await {
+        match try_send(context, to, url, message.clone()).await {
             Ok(index) => {
-                info!(index, "sent the store to {}", shared.name_of(to));
+                info!(index, "sent the store to {}", context.local.name_of(to));
                 return Ok(());
             }
             Err(error) => reasons.push(format!("to {url}: {}", error.message())),
@@ -57,14 +63,14 @@ pub(super) async fn send(shared: &Shared, to: u64, urls: &[String], message: Opt
     Err(Status::unavailable(reasons.join("; ")))
 }
 
-async fn try_send(shared: &Shared, to: u64, url: &str, mut message: Option<Message>) -> Result<u64, Status> {
-    let parts = &shared.parts;
-    if parts.integrity.is_disputed() {
+async fn try_send(context: &LinkContext, to: u64, url: &str, mut message: Option<Message>) -> Result<u64, Status> {
+    let local = &context.local;
+    if local.integrity.is_disputed() {
         // A copy would make this data the majority, right or wrong.
         return Err(Status::unavailable("the data of this member is disputed"));
     }
-    let channel = parts.environment.dialer.bulk_channel(url)?;
-    let (store, workers) = (parts.store.clone(), parts.environment.workers);
+    let channel = local.environment.dialer.bulk_channel(url)?;
+    let (store, workers) = (local.store.clone(), local.environment.workers);
     let begun = workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION"))).await;
     let (view, reader) = begun.map_err(|e| Status::unavailable(e.to_string()))?.map_err(internal)?;
     // The store may have advanced since the message was created, so the message gets the position of this view.
@@ -73,16 +79,16 @@ async fn try_send(shared: &Shared, to: u64, url: &str, mut message: Option<Messa
         message.set_snapshot(applied, &membership(view.members()));
     }
     drop(view);
-    let message = message.map(|message| message.to_wire()).transpose().map_err(|e| Status::internal(e.to_string()))?;
-    let first = SnapshotRequest { sender: Some(shared.sender(to)), message, chunk: Bytes::new() };
+    let message = message.map(|message| message.to_wire()).transpose().map_err(internal)?;
+    let first = SnapshotRequest { sender: Some(context.sender(to)), message, chunk: Bytes::new() };
     info!(
         estimated_bytes = reader.remaining_bytes(),
         index = applied.index,
         "sending the store to {}",
-        shared.name_of(to)
+        context.local.name_of(to)
     );
     let (requests, queued) = mpsc::channel(2);
-    let sent = parts.metrics.network.outgoing(to).bytes;
+    let sent = local.metrics.network.outgoing(to).bytes;
     let mut client = PeerClient::new(channel);
     tokio::select! {
         biased;
@@ -112,10 +118,6 @@ async fn feed(
         let Some(chunk) = chunk.map_err(internal)? else { return Ok(()) };
         (request, reader) = (SnapshotRequest { chunk, ..SnapshotRequest::default() }, rest);
     }
-}
-
-fn internal(error: stentor_mvcc::Error) -> Status {
-    Status::internal(error.to_string())
 }
 
 #[cfg(test)]

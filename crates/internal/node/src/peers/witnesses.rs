@@ -17,7 +17,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::link::in_time;
-use super::{Event, Peers, Shared};
+use super::{Event, LinkContext, Peers};
 
 /// Maximum size in bytes of the entries that are read from the log at a time.
 const READ_BYTES: u64 = 4 << 20;
@@ -33,7 +33,7 @@ pub(super) enum Objection {
     WitnessOutdated,
 }
 
-impl Shared {
+impl LinkContext {
     /// Asks a member about the logs of both, and passes its answer to the driver. If this member turns out to be
     /// outdated and the other one leads, also asks for a floor. Cancel safe.
     pub(super) async fn consult(
@@ -41,24 +41,28 @@ impl Shared {
         witness: u64,
         client: &mut PeerClient<Channel>,
     ) -> Result<Option<Objection>, Status> {
+        // `held` is taken before the call. A later value could name an entry that the witness has stored after its
+        // answer, and make it look outdated.
         let (log, held) = self.ask(|answer| Event::Summary(witness, answer)).await?;
         let sender = Some(self.sender(witness));
         let response = Box::new(in_time(client.witness(WitnessRequest { sender, log: Some(log) })).await?);
-        self.refusals.accepted(&self.parts.store, witness);
+        self.refusals.accepted(&self.local, witness);
         let leads = response.leader == Some(witness);
         let objection = response.is_outdated.then_some(Objection::WitnessOutdated);
         if self.ask(|answer| Event::Testimony { witness, held, response, answer }).await? {
             return Ok(Some(Objection::Conflict));
         }
-        if !self.parts.integrity.judge().is_outdated() {
+        if !self.local.integrity.judge().is_outdated() {
             return Ok(objection);
         }
         // If this fails, the link asks again.
-        if leads && let Ok(Ok(granted)) = timeout(self.parts.time_limit, client.rejoin(RejoinRequest { sender })).await
+        if leads
+            && let Ok(Ok(granted)) =
+                timeout(self.local.settings.time_limit(), client.rejoin(RejoinRequest { sender })).await
         {
             let RejoinResponse { floor_term: term, floor_index: index, .. } = granted.into_inner();
             // The driver may have stopped.
-            let _ = self.parts.events.send(Event::Floor(LogPosition { term, index })).await;
+            let _ = self.send(Event::Floor(LogPosition { term, index })).await;
         }
         Ok(Some(Objection::Outdated))
     }
@@ -67,17 +71,16 @@ impl Shared {
 impl Peers {
     /// Makes all open links ask their members again. The others keep asking anyway.
     pub(crate) fn ask_witnesses(&self) {
-        self.shared.doubts.send_replace(());
+        self.context.doubts.send_replace(());
     }
 
     /// Returns a committed entry that another member has published as being on its disk, or 0.
     pub(crate) fn held_by(&self, id: u64) -> u64 {
-        let parts = &self.shared.parts;
-        let view = parts.store.view();
+        let view = self.local.view();
         // Only a forged entry refers to a later one.
         let in_store =
             view.members().get(id).map(|member| member.held_index).filter(|held| *held < view.applied().index);
-        in_store.max(parts.held_in_log.get(&id).copied()).unwrap_or(0)
+        in_store.max(self.held_in_log.get(&id).copied()).unwrap_or(0)
     }
 }
 

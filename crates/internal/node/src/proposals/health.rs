@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use tracing::{error, info};
 
 use super::error::Halt;
+use crate::wait::{until, until_found};
 
 /// Delay before the first retry.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -59,21 +60,12 @@ impl WriteHealth {
 
     /// Waits for a permanent failure. Cancel safe.
     pub(crate) async fn failed(&self) -> Halt {
-        let mut condition = self.0.subscribe();
-        let failed = condition.wait_for(|condition| condition.failed.is_some()).await;
-        match failed.ok().and_then(|condition| condition.failed.clone()) {
-            Some(halt) => halt,
-            // This can't happen, since `self` holds the sender.
-            None => std::future::pending().await,
-        }
+        until_found(self.0.subscribe(), |condition| condition.failed.clone()).await
     }
 
     /// Waits until the store lacks disk space or file descriptors. Cancel safe.
     pub(crate) async fn wait_for_exhausted_store(&self) {
-        let mut condition = self.0.subscribe();
-        if condition.wait_for(|condition| condition.waiting[Part::Store as usize].is_some()).await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        until(self.0.subscribe(), |condition| condition.waiting[Part::Store as usize].is_some()).await;
     }
 
     /// Records a permanent failure. The first one is kept as the cause.

@@ -1,6 +1,6 @@
 //! Proposals that wait for their answers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -97,10 +97,7 @@ impl Pending {
 
     /// Fails all waiting proposals, since no more entries will be applied.
     pub(crate) fn fail(&self, cause: &Halt) {
-        let mut waiting: Vec<_> = std::mem::take(&mut *self.waiting.lock()).into_iter().collect();
-        // Callers are answered in the order of their proposals.
-        waiting.sort_unstable_by_key(|(number, _)| *number);
-        for (_, waiting) in waiting {
+        for waiting in self.take_all().into_values() {
             // The proposer may be gone.
             let _ = waiting.answer.send(Err(cause.clone()));
         }
@@ -108,9 +105,12 @@ impl Pending {
 
     /// Ends all waiting proposals, because the member is stopping.
     pub(crate) fn stop(&self) {
-        let mut waiting: Vec<_> = std::mem::take(&mut *self.waiting.lock()).into_iter().collect();
-        waiting.sort_unstable_by_key(|(number, _)| *number);
-        waiting.into_iter().for_each(drop);
+        self.take_all();
+    }
+
+    /// Removes all proposals. They are sorted, so that callers are woken in the order of their proposals.
+    fn take_all(&self) -> BTreeMap<u64, Waiting> {
+        self.waiting.lock().drain().collect()
     }
 }
 

@@ -1,7 +1,6 @@
 //! Proposes entries: gives an entry its time and number, passes it on and waits for its answer.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,16 +9,15 @@ use stentor_proto::EtcdError;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_raft::Change;
-use stentor_state::{Answer, Store};
+use stentor_state::Answer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::error::ProposeError;
-use super::health::WriteHealth;
 use super::pending::Pending;
-use crate::clock::Clock;
 use crate::cluster;
-use crate::metrics::{Metrics, RequestKind};
+use crate::metrics::RequestKind;
+use crate::node::Local;
 
 /// Maximum number of entries in the queue. Further ones wait.
 pub(crate) const MAX_PENDING: usize = 5_000;
@@ -31,28 +29,14 @@ const QUEUED_BYTES: usize = 32 << 20;
 /// Entries up to this size are limited only by the length of the queue.
 const SMALL_BYTES: usize = 8 << 10;
 
-/// Limits of proposals and warnings.
-pub(crate) struct Limits {
-    pub(crate) max_request_bytes: usize,
-    /// Maximum time of a proposal or a linearizable read.
-    pub(crate) time_limit: Duration,
-    /// Groups that take longer than this to apply are logged.
-    pub(crate) slow: Duration,
-}
-
 /// Proposes writes.
 #[derive(Clone)]
 pub(crate) struct Proposer {
+    local: Arc<Local>,
     queue: mpsc::Sender<Proposal>,
     /// Free part of [`QUEUED_BYTES`].
     room: Arc<Semaphore>,
     pending: Arc<Pending>,
-    store: Arc<Store>,
-    max_request_bytes: usize,
-    time_limit: Duration,
-    health: Arc<WriteHealth>,
-    clock: Arc<Clock>,
-    metrics: Metrics,
 }
 
 /// An entry that is about to be added to the log.
@@ -66,38 +50,22 @@ pub(crate) struct Proposal {
 }
 
 impl Proposer {
-    pub(crate) fn new(
-        queue: mpsc::Sender<Proposal>,
-        pending: Arc<Pending>,
-        store: Arc<Store>,
-        limits: &Limits,
-        health: Arc<WriteHealth>,
-        clock: Arc<Clock>,
-        metrics: &Metrics,
-    ) -> Proposer {
-        Proposer {
-            queue,
-            room: Arc::new(Semaphore::new(QUEUED_BYTES)),
-            pending,
-            store,
-            max_request_bytes: limits.max_request_bytes,
-            time_limit: limits.time_limit,
-            health,
-            clock,
-            metrics: metrics.clone(),
-        }
+    pub(crate) fn new(local: Arc<Local>, queue: mpsc::Sender<Proposal>, pending: Arc<Pending>) -> Proposer {
+        Proposer { local, queue, room: Arc::new(Semaphore::new(QUEUED_BYTES)), pending }
     }
 
-    /// Proposes a write and waits for its answer. If the caller is cancelled, the write may still be applied.
+    /// Proposes a write of the leader, which has no effect unless it enters the log in `term`, and waits for its answer. If
+    /// the caller is cancelled, the write may still be applied.
     ///
     /// # Errors
     /// Returns `RequestTooLarge`, `RequestTooManyRequests`, `Timeout` (the write may still be applied) or `Stopped`,
     /// the error with which the store refuses the write, or the failure of a member that can't continue.
-    pub(crate) async fn propose(&self, entry: LogEntry) -> Result<Answer, ProposeError> {
-        self.propose_until(Instant::now() + self.time_limit, Box::new(entry), &mut 0).await
+    pub(crate) async fn propose(&self, term: u64, op: Op) -> Result<Answer, ProposeError> {
+        let entry = LogEntry { only_in_term: term, by_member: true, op: Some(op), ..LogEntry::default() };
+        self.propose_until(Instant::now() + self.local.settings.time_limit(), Box::new(entry), &mut 0).await
     }
 
-    /// Like [`Proposer::propose`], but returns `Timeout` only at `deadline`. If the entry was applied, `work` is set to
+    /// Like [`Proposer::propose`], for any entry and with a `deadline`. If the entry was applied, `work` is set to
     /// the [work](stentor_mvcc::work) of that, even if the store refused it.
     pub(crate) async fn propose_until(
         &self,
@@ -107,13 +75,13 @@ impl Proposer {
     ) -> Result<Answer, ProposeError> {
         let kind = entry.op.as_ref().and_then(RequestKind::of);
         let begun = Instant::now();
-        let _pending = GaugeGuard::increment(&self.metrics.server.proposals_pending);
+        let _pending = GaugeGuard::increment(&self.local.metrics.server.proposals_pending);
         let answer = timeout_at(deadline, self.propose_and_wait(begun, entry, work)).await.unwrap_or_else(|_| {
-            self.metrics.server.proposals_failed.inc();
+            self.local.metrics.server.proposals_failed.inc();
             Err(EtcdError::Timeout.into())
         });
         if let Some(kind) = kind {
-            self.metrics.requests.answered(kind, answer.is_ok(), begun.elapsed());
+            self.local.metrics.requests.answered(kind, answer.is_ok(), begun.elapsed());
         }
         answer
     }
@@ -123,7 +91,7 @@ impl Proposer {
         if let Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Relayed(_)) = entry.op {
             tokio::select! {
                 biased;
-                () = self.clock.until_set() => {}
+                () = self.local.clock.until_set() => {}
                 () = self.queue.closed() => {}
             }
         }
@@ -135,20 +103,20 @@ impl Proposer {
         mut entry: Box<LogEntry>,
         work: &mut u64,
     ) -> Result<Answer, ProposeError> {
-        let time = self.clock.at(begun);
-        entry.time_unix_ms = time.unwrap_or_else(|| self.clock.unix_ms());
+        let time = self.local.clock.at(begun);
+        entry.time_unix_ms = time.unwrap_or_else(|| self.local.clock.unix_ms());
         // A revision of the source can't be split, however many keys it deletes. Nor can a promotion. The lessor
         // bounds its checkpoints itself.
         let is_limited = !matches!(entry.op, Some(Op::Relayed(_) | Op::Promotion(_) | Op::LeaseCheckpoint(_)));
         let bytes = if is_limited { entry.encoded_len() } else { 0 };
-        if bytes > self.max_request_bytes {
+        if bytes > self.local.settings.max_request_bytes {
             return Err(EtcdError::RequestTooLarge.into());
         }
-        let (needed, cluster) = (entry.op.as_ref().and_then(log_entry::introduced_in), self.store.version());
+        let (needed, cluster) = (entry.op.as_ref().and_then(log_entry::introduced_in), self.local.store.version());
         if let Some(needed) = needed.filter(|needed| *needed > cluster) {
             return Err(ProposeError::NeedsVersion { needed, cluster });
         }
-        if let Some(halt) = self.health.obstacle() {
+        if let Some(halt) = self.local.health.obstacle() {
             return Err(halt.into());
         }
         let mut room = None;
@@ -159,16 +127,18 @@ impl Proposer {
         if time.is_none() {
             // Boxed, so that this rare case doesn't enlarge the future of every write.
             Box::pin(self.wait_for_clock(&entry)).await;
-            entry.time_unix_ms = self.clock.unix_ms();
+            entry.time_unix_ms = self.local.clock.unix_ms();
         }
         let place = self.queue.reserve().await.map_err(|_| EtcdError::Stopped)?;
         let id = self.pending.next_id();
         let change = cluster::change_of(&entry);
         let data = log_entry::encode(id, &entry);
         let (answer, answered) = oneshot::channel();
+        // Register before sending: the driver takes a proposal that isn't registered for an abandoned one, and drops
+        // it.
         let _ticket = self.pending.wait(id, entry, answer);
         // Waiting proposals fail when the member halts, but this one may have arrived just afterwards.
-        if let Some(halt) = self.health.obstacle() {
+        if let Some(halt) = self.local.health.obstacle() {
             return Err(halt.into());
         }
         place.send(Proposal { id, change, data, _room: room });

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_invariants::bug;
@@ -10,21 +9,20 @@ use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, LogEntryError, ProposalId};
 use stentor_proto::storagepb::LogEntry;
 use stentor_raft::{Change, Committed, Payload};
-use stentor_state::{Input, Outcome, Store};
+use stentor_state::{Input, Outcome};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::checksums::{Checksums, Mark};
-use super::progress::Progress;
+use super::checksums::Mark;
 use crate::blocking::{BlockingMonitor, yield_to_ready_tasks};
 use crate::effects::{Effect, Subscriber};
 use crate::failpoints;
-use crate::integrity::Integrity;
-use crate::metrics::{Metrics, RequestKind};
+use crate::metrics::RequestKind;
+use crate::node::Local;
 use crate::peers::ReceivedStore;
-use crate::proposals::{Applied, Halt, Part, Pending, Retry, WriteHealth};
+use crate::proposals::{Applied, Halt, Part, Pending, Retry};
 use crate::storage::Received;
 
 /// Bytes of entries after which a group is closed, so that a burst of large writes doesn't hold up small
@@ -39,17 +37,12 @@ pub(super) enum Work {
     Install(ReceivedStore, LogPosition),
 }
 
-/// Returns the memory used by the entries, without overhead.
-pub(super) fn bytes_of(entries: &[Committed]) -> usize {
-    entries.iter().map(|entry| entry.payload.len()).sum()
-}
-
 /// Applies committed entries.
 pub(crate) struct Applier {
+    pub(super) local: Arc<Local>,
     pub(super) work: mpsc::UnboundedReceiver<Work>,
     /// Membership changes that were applied, each with the index of its entry.
     pub(super) changed: mpsc::UnboundedSender<(u64, Change)>,
-    pub(super) store: Arc<Store>,
     pub(super) received: Arc<dyn Received>,
     pub(super) subscribers: Vec<Arc<dyn Subscriber>>,
     /// Membership changes before this index have no effect.
@@ -57,13 +50,7 @@ pub(crate) struct Applier {
     /// True if the entries of one [`Work::Apply`] must be applied atomically.
     pub(super) keeps_work_whole: bool,
     pub(super) pending: Arc<Pending>,
-    pub(super) progress: Arc<Progress>,
-    pub(super) checksums: Arc<Checksums>,
-    pub(super) slow: Duration,
     pub(super) blocking_monitor: BlockingMonitor,
-    pub(super) health: Arc<WriteHealth>,
-    pub(super) integrity: Arc<Integrity>,
-    pub(super) metrics: Metrics,
     /// Work taken from the queue that could not be done yet, for lack of disk space or file descriptors.
     pub(super) backlog: VecDeque<Work>,
     /// Index of the next committed entry.
@@ -85,8 +72,7 @@ struct Group {
 /// A committed entry as it is in the log.
 struct Encoded {
     id: ProposalId,
-    term: u64,
-    index: u64,
+    position: LogPosition,
     body: Bytes,
 }
 
@@ -146,12 +132,10 @@ impl Applier {
             let mut result = blocking_monitor.run(|| self.apply_next(work));
             while let Err(halt) = result {
                 if !halt.is_transient() {
-                    self.integrity.report_halt(&halt);
-                    self.health.fail(Part::Store, &halt);
-                    self.pending.fail(&halt);
+                    super::fail(&self.local, &self.pending, Part::Store, &halt);
                     return;
                 }
-                let next = Retry::schedule(retry.take(), Part::Store, &halt, &self.health);
+                let next = Retry::schedule(retry.take(), Part::Store, &halt, &self.local.health);
                 if stop.run_until_cancelled(sleep_until(next.at)).await.is_none() {
                     self.pending.stop();
                     return;
@@ -160,7 +144,7 @@ impl Applier {
                 result = blocking_monitor.run(|| self.apply_backlog());
             }
             if let Some(retry) = retry.take() {
-                retry.succeeded(&self.health);
+                retry.succeeded(&self.local.health);
             }
             if !self.work.is_empty() {
                 // Lets the task that was woken last run now, since it waits for this thread only.
@@ -192,11 +176,13 @@ impl Applier {
                     let mut committed = committed.into_iter();
                     while let Some(mut entry) = committed.next() {
                         self.expect_next(entry.position.index)?;
-                        self.progress.remove_waiting(entry.payload.len());
+                        self.local.progress.remove_waiting(entry.payload.len());
                         if matches!(entry.payload, Payload::Change(..)) && entry.position.index < self.members_from {
                             entry.payload = Payload::Nothing;
                         }
                         group.add(entry)?;
+                        // A membership change ends its group, since the group's last outcome decides whether the
+                        // replica makes it too.
                         let may_split = || !self.keeps_work_whole || committed.as_slice().is_empty();
                         if (group.bytes >= MAX_GROUP_BYTES && may_split()) || group.change.is_some() {
                             let prepared = self.prepare(std::mem::take(&mut group))?;
@@ -216,6 +202,7 @@ impl Applier {
                         return Err(halt);
                     }
                     self.next_index = position.index + 1;
+                    // Only now may another store arrive, since `adopt` concerns the one that was received last.
                     arrived.settle();
                 }
             }
@@ -244,27 +231,31 @@ impl Applier {
 
     fn install(&self, arrived: &ReceivedStore, position: LogPosition) -> Result<(), Halt> {
         failpoints::BEFORE_OPEN_SNAPSHOT.hit();
+        // Adopt first. A start recognizes a store that wasn't adopted only while it is at the beginning of the log, so
+        // it must not apply an entry before.
         self.received.adopt().map_err(stentor_mvcc::Error::from)?;
-        self.store.replace(arrived.engine.clone())?;
-        let view = self.store.view();
+        self.local.store.replace(arrived.engine.clone())?;
+        let view = self.local.view();
         info!(index = position.index, revision = view.revision().get(), "switched to the received store");
-        self.checksums.restart_at(Mark { index: position.index, checksum: view.checksum() });
+        self.local.checksums.restart_at(Mark { index: position.index, checksum: view.checksum() });
         self.notify(Effect::StoreReplaced);
-        self.metrics.server.proposals_applied.set(position.index as i64);
-        self.progress.set_applied(position.index);
+        self.local.metrics.server.proposals_applied.set(position.index as i64);
+        self.local.progress.set_applied(position.index);
         Ok(())
     }
 
     fn notify(&self, effect: Effect<'_>) {
         for subscriber in &self.subscribers {
-            subscriber.notify(effect, &self.store);
+            subscriber.notify(effect, &self.local.store);
         }
     }
 
     /// Decodes the entries of a group, and finds the proposers that wait for answers.
     fn prepare(&self, Group { entries: encoded, last, change, .. }: Group) -> Result<Prepared, Halt> {
         let mut entries = Vec::with_capacity(encoded.len());
-        for (Encoded { term, index, body, .. }, waiting) in self.pending.take(encoded, |encoded| encoded.id) {
+        for (Encoded { position: LogPosition { term, index }, body, .. }, waiting) in
+            self.pending.take(encoded, |encoded| encoded.id)
+        {
             // Entries proposed by this member are still in memory; others are decoded.
             let (mut entry, proposer) = match waiting {
                 Some(waiting) => (waiting.entry, Some(waiting.answer)),
@@ -285,7 +276,7 @@ impl Applier {
     /// Applies a group and answers its proposers. Without disk space or file descriptors the group is kept for a retry.
     fn apply(&mut self, mut group: Prepared) -> Result<(), Halt> {
         let start = Instant::now();
-        let applied = self.store.apply_and_answer(&mut group.entries, group.last, |outcomes| {
+        let applied = self.local.store.apply_and_answer(&mut group.entries, group.last, |outcomes| {
             outcomes.map(|outcomes| self.answer(start, group.last, group.change, outcomes))
         });
         let Err(halt) = applied.map_err(Halt::Store) else { return Ok(()) };
@@ -306,34 +297,36 @@ impl Applier {
         change: Option<Change>,
         outcomes: Vec<(&mut Decoded, Outcome)>,
     ) {
-        debug_assert_eq!(self.store.view().applied(), last, "the store is at a different position than the group");
+        let Local { store, checksums, metrics, settings, progress, .. } = &*self.local;
+        debug_assert_eq!(store.view().applied(), last, "the store is at a different position than the group");
         for (decoded, outcome) in &outcomes {
-            self.checksums.add(decoded.mark);
+            checksums.add(decoded.mark);
             if let Ok(answer) = outcome {
-                self.metrics.count_applied(answer);
+                metrics.count_applied(answer);
                 if let Some(effect) = decoded.entry.op.as_ref().and_then(Effect::of) {
                     self.notify(effect);
                 }
             }
         }
-        if self.checksums.applied() < last.index {
+        if checksums.applied() < last.index {
             // The group ends with entries that the store doesn't see.
-            self.checksums.add(Mark { index: last.index, checksum: self.store.view().checksum() });
+            checksums.add(Mark { index: last.index, checksum: store.view().checksum() });
         }
         let took = start.elapsed();
-        self.metrics.disk.backend_commit_duration.observe(took.as_secs_f64());
+        metrics.disk.backend_commit_duration.observe(took.as_secs_f64());
         for (decoded, outcome) in &outcomes {
             if let Some(kind) = decoded.entry.op.as_ref().and_then(RequestKind::of) {
-                self.metrics.requests.applied(kind, outcome.is_ok(), took);
+                metrics.requests.applied(kind, outcome.is_ok(), took);
             }
         }
-        self.metrics.server.proposals_applied.set(last.index as i64);
-        if took > self.slow {
-            self.metrics.server.slow_apply.inc();
+        metrics.server.proposals_applied.set(last.index as i64);
+        if took > settings.warning_apply_duration {
+            metrics.server.slow_apply.inc();
             warn!(took_ms = took.as_millis() as u64, requests = outcomes.len(), "apply request took too long");
         }
         // A membership change that the store refused must have no effect on the replica either.
         let change = change.filter(|_| outcomes.last().is_some_and(|(_, outcome)| outcome.is_ok()));
+        // The subscribers came first, so a client can renew its new lease or use its new token at once.
         for (decoded, outcome) in outcomes {
             decoded.answer(Ok((outcome, decoded.work)));
         }
@@ -341,13 +334,15 @@ impl Applier {
             // An error means that the driver has ended. Then the member stops.
             let _ = self.changed.send((last.index, change));
         }
-        self.progress.set_applied(last.index);
+        // This comes last: it lets reads pass the barrier, and tells the driver that it has all membership changes up
+        // to here.
+        progress.set_applied(last.index);
     }
 }
 
 impl Group {
     fn add(&mut self, committed: Committed) -> Result<(), LogEntryError> {
-        self.last = LogPosition { term: committed.position.term, index: committed.position.index };
+        self.last = committed.position;
         let data = match committed.payload {
             Payload::Nothing => return Ok(()),
             Payload::Entry(data) => data,
@@ -358,7 +353,7 @@ impl Group {
         };
         self.bytes += data.len();
         let (id, body) = log_entry::split(data)?;
-        self.entries.push(Encoded { id, term: committed.position.term, index: committed.position.index, body });
+        self.entries.push(Encoded { id, position: committed.position, body });
         Ok(())
     }
 }

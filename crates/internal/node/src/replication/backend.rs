@@ -4,44 +4,44 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use stentor_journal::DatabaseError;
+use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
-    AskRequest, ChecksumRequest, Clocks, FollowerProgress, HashKvRequest, LeaseTimeLeftRequest, MembersRequest,
-    MembersResponse, ReachesSourceResponse, RenewLeasesRequest,
+    Clocks, Empty, HashKvRequest, HashKvResponse, LeaseIds, MembersRequest, MembersResponse, ProgressResponse,
+    ReachesSourceResponse,
 };
-use stentor_proto::{EtcdError, Revision};
-use stentor_raft::Follower;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::effects::Subscriber;
 use crate::proposals::ProposeError;
 
 /// The other members and the leadership. All futures are cancel safe.
-pub(crate) trait Backend: Send + Sync {
+#[tonic::async_trait]
+pub(crate) trait Backend: Subscriber {
     /// Calls another member, which may get the request twice. The caller limits the time. `answers.rs` has the other
     /// side.
-    fn call(&self, to: u64, request: Request) -> BoxFuture<'_, Result<Response, Status>>;
+    async fn call(&self, to: u64, request: Request) -> Result<Response, Status>;
 
     /// Returns whether a member is known to work. This member counts as active.
     fn is_active(&self, id: u64) -> bool;
 
     /// Returns the clocks of another member, and the time within which it has read them. The caller limits the time.
-    fn clocks(&self, of: u64) -> BoxFuture<'_, Option<(Clocks, Range<Instant>)>>;
+    async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)>;
 
     /// Returns the members whose system clocks decide the cluster time.
     fn timekeepers(&self) -> Vec<u64>;
 
     /// Returns the commit index, and the progress of the other members if this one leads. Fails if the driver has ended.
-    fn followers(&self) -> BoxFuture<'_, Result<(u64, Vec<Follower>), EtcdError>>;
+    async fn followers(&self) -> Result<ProgressResponse, EtcdError>;
 
     /// Starts to transfer the leadership, if this member has it. Fails if the driver has ended.
-    fn transfer_leadership(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>>;
+    async fn transfer_leadership(&self, to: u64) -> Result<(), EtcdError>;
 
-    /// Keeps this member from becoming the leader, since it is about to stop.
-    fn decline_leadership(&self) -> BoxFuture<'_, ()>;
+    /// Keeps this member from becoming the leader, since it is about to stop. Fails if the driver has ended.
+    async fn decline_leadership(&self) -> Result<(), EtcdError>;
 
     /// Reports that the store was flushed, so that a local log can delete entries.
     fn flushed(&self) {}
@@ -85,15 +85,6 @@ impl Standing {
     }
 }
 
-/// The hash of a member's data up to a revision.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HashReport {
-    /// Hash of the data, or `None` if it can't be read at that revision.
-    pub(crate) hash: Option<u32>,
-    /// Compacted revision at the time of the hash.
-    pub(crate) compacted: Option<Revision>,
-}
-
 fn unfit() -> Status {
     Status::internal("stentor: the response of another member doesn't fit the request")
 }
@@ -101,52 +92,55 @@ fn unfit() -> Status {
 impl dyn Backend {
     /// Asks another member for the membership.
     pub(crate) async fn members(&self, of: u64) -> Result<MembersResponse, Status> {
-        let Response::Members(answer) = self.call(of, Request::Members(MembersRequest {})).await? else {
-            return Err(unfit());
-        };
-        Ok(answer)
+        match self.call(of, Request::Members(MembersRequest {})).await? {
+            Response::Members(answer) => Ok(answer),
+            _ => Err(unfit()),
+        }
     }
 
     /// Asks the leader to renew leases. Returns the full TTL of each in seconds, or 0 if it doesn't exist.
     pub(crate) async fn renew_leases(&self, leader: u64, ids: &[i64]) -> Result<Vec<i64>, Status> {
-        let request = Request::RenewLeases(RenewLeasesRequest { sender: None, ids: ids.to_vec() });
-        let Response::RenewLeases(answer) = self.call(leader, request).await? else { return Err(unfit()) };
-        if answer.ttls.len() == ids.len() { Ok(answer.ttls) } else { Err(unfit()) }
+        match self.call(leader, Request::RenewLeases(LeaseIds { ids: ids.to_vec() })).await? {
+            Response::RenewLeases(answer) if answer.ttls.len() == ids.len() => Ok(answer.ttls),
+            _ => Err(unfit()),
+        }
     }
 
     /// Asks the leader how long a lease has left; `None` if it doesn't exist.
-    pub(crate) async fn lease_time_left(&self, leader: u64, id: i64) -> Result<Option<Duration>, Status> {
-        let request = Request::LeaseTimeLeft(LeaseTimeLeftRequest { sender: None, id });
-        let Response::LeaseTimeLeft(answer) = self.call(leader, request).await? else { return Err(unfit()) };
-        Ok(u64::try_from(answer.milliseconds).ok().map(Duration::from_millis))
+    pub(crate) async fn lease_time_left(&self, of: u64, id: i64) -> Result<Option<Duration>, Status> {
+        match self.call(of, Request::LeaseTimeLeft(id)).await? {
+            Response::LeaseTimeLeft(milliseconds) => Ok(u64::try_from(milliseconds).ok().map(Duration::from_millis)),
+            _ => Err(unfit()),
+        }
     }
 
     /// Asks the leader for the commit index and the progress of each member.
-    pub(crate) async fn progress(&self, leader: u64) -> Result<(u64, Vec<Follower>), Status> {
-        let request = Request::Progress(Default::default());
-        let Response::Progress(answer) = self.call(leader, request).await? else { return Err(unfit()) };
-        let follower =
-            |FollowerProgress { id, matched, recent }| Follower { id, matched, recent, needs_snapshot: false };
-        Ok((answer.committed, answer.followers.into_iter().map(follower).collect()))
+    pub(crate) async fn progress(&self, of: u64) -> Result<ProgressResponse, Status> {
+        match self.call(of, Request::Progress(Empty {})).await? {
+            Response::Progress(answer) => Ok(answer),
+            _ => Err(unfit()),
+        }
     }
 
-    /// Asks another member to hash its data up to `at`, after it has applied the given entry.
-    pub(crate) async fn hash_report(&self, of: u64, at: Revision, applied: u64) -> Result<HashReport, Status> {
-        let request = Request::HashKv(HashKvRequest { sender: None, revision: at.get(), applied });
-        let Response::HashKv(answer) = self.call(of, request).await? else { return Err(unfit()) };
-        Ok(HashReport { hash: answer.hash, compacted: Revision::new(answer.compact_revision) })
+    /// Asks another member to hash its data up to `revision`, after it has applied the given entry.
+    pub(crate) async fn hash_report(&self, of: u64, revision: i64, applied: u64) -> Result<HashKvResponse, Status> {
+        match self.call(of, Request::HashKv(HashKvRequest { revision, applied })).await? {
+            Response::HashKv(answer) => Ok(answer),
+            _ => Err(unfit()),
+        }
     }
 
     /// Tells another member that its hash differs from that of the majority.
     pub(crate) async fn suspect(&self, member: u64) -> Result<(), Status> {
-        self.call(member, Request::Suspect(Default::default())).await.map(drop)
+        self.call(member, Request::Suspect(Empty {})).await.map(drop)
     }
 
     /// Asks another member for its running checksum after a log entry.
     pub(crate) async fn checksum(&self, of: u64, index: u64) -> Result<Option<u64>, Status> {
-        let request = Request::Checksum(ChecksumRequest { sender: None, index });
-        let Response::Checksum(answer) = self.call(of, request).await? else { return Err(unfit()) };
-        Ok(answer.checksum)
+        match self.call(of, Request::Checksum(index)).await? {
+            Response::Checksum(answer) => Ok(answer.checksum),
+            _ => Err(unfit()),
+        }
     }
 
     /// Asks another member whether it reaches the source.
@@ -158,8 +152,9 @@ impl dyn Backend {
 
     /// Passes a question to the services of another member.
     pub(crate) async fn ask(&self, of: u64, question: Bytes) -> Result<Bytes, Status> {
-        let request = Request::Ask(AskRequest { sender: None, question });
-        let Response::Ask(answer) = self.call(of, request).await? else { return Err(unfit()) };
-        Ok(answer.answer)
+        match self.call(of, Request::Ask(question)).await? {
+            Response::Ask(answer) => Ok(answer),
+            _ => Err(unfit()),
+        }
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct Checksums {
 }
 
 impl Checksums {
-    pub(super) fn new(first: Mark) -> Checksums {
+    pub(crate) fn new(first: Mark) -> Checksums {
         let slots = (0..KEPT).map(|_| AtomicU64::new(0)).collect();
         let checksums = Checksums { slots, oldest: 0.into(), newest: 0.into(), doubted: Notify::new() };
         checksums.restart_at(first);

@@ -36,20 +36,14 @@ pub(crate) async fn receive(
     workers: Workers,
     options: RestoreOptions,
 ) -> Result<Restored, Status> {
-    match workers {
-        Workers::Threads => beside(chunks, engine, options).await,
+    if workers == Workers::Tasks {
         // The blocking reader can't wait for the network on a single thread, so the whole store is received first.
-        Workers::Tasks => {
-            let mut all = Vec::new();
-            while let Some(chunk) = next(&mut chunks).await? {
-                all.extend_from_slice(&chunk);
-            }
-            restore(&mut &all[..], &*engine, &options).map_err(refused)
+        let mut all = Vec::new();
+        while let Some(chunk) = next(&mut chunks).await? {
+            all.extend_from_slice(&chunk);
         }
+        return restore(&mut &all[..], &*engine, &options).map_err(refused);
     }
-}
-
-async fn beside(mut chunks: Chunks<'_>, engine: Arc<dyn Engine>, options: RestoreOptions) -> Result<Restored, Status> {
     let (pieces, incoming) = mpsc::channel(MAX_WAITING_CHUNKS);
     let filling =
         tokio::task::spawn_blocking(move || restore(&mut Pieces { incoming, piece: Bytes::new() }, &*engine, &options));
@@ -91,8 +85,6 @@ impl Read for Pieces {
                 None => return Ok(0),
             }
         }
-        let len = self.piece.len().min(into.len());
-        self.piece.copy_to_slice(into.get_mut(..len).unwrap_or_default());
-        Ok(len)
+        (&mut self.piece).reader().read(into)
     }
 }

@@ -11,15 +11,11 @@ use crate::metrics::Metrics;
 /// Disk that counts writes in [`DiskMetrics`](crate::metrics::DiskMetrics).
 #[derive(Debug)]
 pub(crate) struct MeasuredDisk {
-    disk: Arc<dyn Disk>,
-    metrics: Metrics,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) metrics: Metrics,
 }
 
 impl MeasuredDisk {
-    pub(crate) fn new(disk: Arc<dyn Disk>, metrics: Metrics) -> MeasuredDisk {
-        MeasuredDisk { disk, metrics }
-    }
-
     fn measured(&self, file: Arc<dyn File>) -> Arc<dyn File> {
         Arc::new(MeasuredFile { file, metrics: self.metrics.clone() })
     }

@@ -27,7 +27,7 @@ impl Milestone {
 
 /// Progress of the applier. Waking a task is expensive for a lone write, so it happens only for entries that a task
 /// waits for.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Progress {
     applied: AtomicU64,
     /// Index of the last log entry that this member knows to be committed.
@@ -45,16 +45,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(applied: u64) -> Progress {
-        Progress {
-            applied: AtomicU64::new(applied),
-            committed: AtomicU64::new(applied),
-            log_start: AtomicU64::new(0),
-            waiting_bytes: AtomicUsize::new(0),
-            awaited: Milestone::default(),
-            flush: Milestone::default(),
-            flush_request: Notify::new(),
-        }
+    pub(crate) fn new(applied: u64) -> Progress {
+        Progress { applied: applied.into(), committed: applied.into(), ..Progress::default() }
     }
 
     /// Returns the index of the last log entry that this member knows to be committed.

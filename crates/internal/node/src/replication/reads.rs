@@ -2,6 +2,10 @@
 //!
 //! A *round* asks the leader for this entry on behalf of a group of reads. Every read must have arrived before its
 //! round starts. Only one round is active at a time, and later reads wait for the next one.
+//!
+//! This is the read index of section 6.4 of the thesis. A read must not join the active round: the leader may have chosen
+//! its index already, and acknowledged a later write before the read arrived. Nor is the index enough by itself. Another
+//! member may have acknowledged that entry while this one still has to apply it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,6 +83,23 @@ pub(super) struct Reads {
     pub(super) rounds: Rounds,
 }
 
+impl Reads {
+    /// Adds all queued reads to the next round.
+    pub(super) fn gather(&mut self) {
+        while let Ok(read) = self.queue.try_recv() {
+            self.rounds.add(read);
+        }
+    }
+
+    /// Lets the reads pass that need no entry after `applied`.
+    pub(super) fn serve(&mut self, applied: u64) {
+        for read in self.rounds.served(applied) {
+            // The caller may be gone.
+            let _ = read.send(());
+        }
+    }
+}
+
 pub(super) fn channel(time_limit: Duration, metrics: Metrics) -> (Reads, Barrier) {
     let (sender, queue) = mpsc::channel(QUEUE);
     let alone = Arc::new(AtomicBool::new(false));
@@ -131,6 +152,8 @@ impl<R> Rounds<R> {
         if !self.is_due() {
             return None;
         }
+        // Each round has a new number, so that a late answer to an abandoned one can't serve reads that arrived after
+        // it.
         self.last += 1;
         let reads = std::mem::take(&mut self.waiting);
         self.asked = Some(Round { number: self.last, reads, ticks: 0, is_lost: false });

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use stentor_proto::EtcdError;
-use stentor_proto::storagepb::LogEntry;
+use stentor_proto::storagepb::{LogEntry, Login};
 
 /// The origin of a request, which determines its permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +26,12 @@ pub struct UserIdentity {
     pub issued_at: Option<u64>,
     /// Time at which a signed token expires, in milliseconds since 1970. The state has no clock, and ignores it.
     pub expires_unix_ms: Option<u64>,
+}
+
+impl From<&Login> for UserIdentity {
+    fn from(login: &Login) -> UserIdentity {
+        UserIdentity { name: login.user.as_str().into(), issued_at: Some(login.auth_revision), expires_unix_ms: None }
+    }
 }
 
 impl Caller {

@@ -13,10 +13,7 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::storagepb::auth_change::Change;
 use stentor_proto::storagepb::{AuthChange, Login};
 
-use super::{
-    Auth, PasswordHash, ROOT, Role, STATE_KEY, User, UserIdentity, range_of, role_key, role_record, user_key,
-    user_record,
-};
+use super::{Auth, PasswordHash, ROOT, Role, STATE_KEY, User, range_of, role_key, role_record, user_key, user_record};
 use crate::Answer;
 use crate::tables::Group;
 
@@ -129,12 +126,7 @@ impl Auth {
         if !self.is_enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
-        let identity = UserIdentity {
-            name: login.user.as_str().into(),
-            issued_at: Some(login.auth_revision),
-            expires_unix_ms: None,
-        };
-        self.identify(&identity).map(drop).map_err(|_| EtcdError::AuthOldRevision)
+        self.identify(&login.into()).map(drop).map_err(|_| EtcdError::AuthOldRevision)
     }
 
     /// Refuses a change after which the cluster would have no administrator.

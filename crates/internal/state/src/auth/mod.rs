@@ -29,7 +29,7 @@ pub use self::access::{Access, Request};
 pub use self::caller::{Caller, UserIdentity};
 pub(crate) use self::change::change;
 use self::permissions::Permissions;
-use crate::tables::rows;
+use crate::tables::load_rows;
 
 pub(crate) const STATE_KEY: &[u8] = b"auth/state";
 pub(crate) const USER_PREFIX: &[u8] = b"auth/user/";
@@ -67,8 +67,8 @@ pub struct User {
     credentials_revision: u64,
     /// Revision at which the permissions last changed.
     access_revision: u64,
-    /// The permissions of all roles together, computed when they are first needed.
-    permissions: OnceLock<Permissions>,
+    /// The permissions of all roles together, computed when they are first needed. `None` with the role `root`.
+    permissions: OnceLock<Option<Permissions>>,
 }
 
 /// A bcrypt hash, which doesn't appear in logs.
@@ -181,10 +181,10 @@ impl Auth {
             Caller::User(identity) => identity,
         };
         let user = self.identify(identity)?;
-        let permissions = user.permissions.get_or_init(|| self.combine(&user.roles));
-        if permissions.is_root() {
+        let Some(permissions) = user.permissions.get_or_init(|| self.combine(&user.roles)) else {
+            // The user has the role `root`.
             return Ok(());
-        }
+        };
         match request {
             Request::Any => Ok(()),
             Request::Administration => Err(EtcdError::PermissionDenied),
@@ -208,13 +208,13 @@ impl Auth {
         }
     }
 
-    /// Combines the permissions of roles.
-    fn combine(&self, roles: &[String]) -> Permissions {
+    /// Combines the permissions of roles. Returns `None` if one of them is `root`, which may do anything.
+    fn combine(&self, roles: &[String]) -> Option<Permissions> {
         if roles.iter().any(|role| role == ROOT) {
-            return Permissions::root();
+            return None;
         }
         let roles = roles.iter().filter_map(|role| self.roles.get(role));
-        Permissions::of(roles.flat_map(|role| &role.permissions))
+        Some(Permissions::of(roles.flat_map(|role| &role.permissions)))
     }
 
     /// Returns all records for a snapshot.
@@ -299,18 +299,8 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Auth, Error> {
         let record = AuthRecord::decode(record).map_err(|_| Error::inconsistent("the record of authentication"))?;
         auth = Auth::without_users(record);
     }
-    for row in rows(engine, USER_PREFIX)? {
-        let (key, value) = row?;
-        let bad = || Error::inconsistent(format!("user record {}", key.escape_ascii()));
-        let record = UserRecord::decode(value).map_err(|_| bad())?;
-        auth.insert_user(record).ok_or_else(bad)?;
-    }
-    for row in rows(engine, ROLE_PREFIX)? {
-        let (key, value) = row?;
-        let bad = || Error::inconsistent(format!("role record {}", key.escape_ascii()));
-        let role = authpb::Role::decode(value).map_err(|_| bad())?;
-        auth.insert_role(role).ok_or_else(bad)?;
-    }
+    load_rows(engine, USER_PREFIX, "user", |_, value| auth.insert_user(UserRecord::decode(value).ok()?))?;
+    load_rows(engine, ROLE_PREFIX, "role", |_, value| auth.insert_role(authpb::Role::decode(value).ok()?))?;
     Ok(auth)
 }
 

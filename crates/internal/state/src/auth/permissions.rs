@@ -8,48 +8,34 @@ use super::{Access, range_of};
 
 /// Combined permissions of a user's roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Permissions {
-    /// Unlimited access, including administration.
-    Root,
-    Keys {
-        read: Keys,
-        write: Keys,
-    },
+pub(super) struct Permissions {
+    read: Keys,
+    write: Keys,
 }
 
 impl Permissions {
-    pub(super) fn root() -> Permissions {
-        Permissions::Root
-    }
-
     pub(super) fn of<'a>(granted: impl Iterator<Item = &'a Permission> + Clone) -> Permissions {
         // An unknown type grants nothing, as in etcd.
         let grants = |p: &Permission, kind: Type| p.perm_type == kind as i32 || p.perm_type == Type::Readwrite as i32;
         let keys = |kind: Type| Keys::of(granted.clone().filter(|p| grants(p, kind)).map(bounds));
-        Permissions::Keys { read: keys(Type::Read), write: keys(Type::Write) }
+        Permissions { read: keys(Type::Read), write: keys(Type::Write) }
     }
 
-    pub(super) fn is_root(&self) -> bool {
-        matches!(self, Permissions::Root)
+    fn keys(&self, access: Access) -> &Keys {
+        match access {
+            Access::Read => &self.read,
+            Access::Write => &self.write,
+        }
     }
 
     /// Returns whether the access is allowed for every key in the range.
     pub(super) fn allow(&self, access: Access, (start, end): (&[u8], End<'_>)) -> bool {
-        match (self, access) {
-            (Permissions::Root, _) => true,
-            (Permissions::Keys { read, .. }, Access::Read) => read.cover(start, end),
-            (Permissions::Keys { write, .. }, Access::Write) => write.cover(start, end),
-        }
+        self.keys(access).cover(start, end)
     }
 
     /// Returns the first key above an allowed one for which the access is not allowed, if there is one.
     pub(super) fn allowed_until(&self, access: Access, key: &[u8]) -> Option<&[u8]> {
-        let keys = match (self, access) {
-            (Permissions::Root, _) => return None,
-            (Permissions::Keys { read, .. }, Access::Read) => read,
-            (Permissions::Keys { write, .. }, Access::Write) => write,
-        };
-        keys.last_from(key)?.1.as_deref()
+        self.keys(access).last_from(key)?.1.as_deref()
     }
 }
 

@@ -20,11 +20,11 @@ fn put(key: &'static str, value: &'static str) -> PutRequest {
 fn filled(disk: &Disk) -> Store {
     let store = Store::open(MemoryEngine::open(disk).unwrap(), Options::default()).unwrap();
     store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 5, ttl: 60 })).unwrap();
-    store.put(PutRequest { lease: 5, ..put("a", "1") }).unwrap();
-    store.put(put("b", "1")).unwrap();
-    store.put(put("a", "2")).unwrap();
-    store.delete_range(DeleteRangeRequest { key: "b".into(), ..Default::default() }).unwrap();
-    store.put(put("c", "1")).unwrap();
+    store.execute(Op::Put(PutRequest { lease: 5, ..put("a", "1") })).unwrap();
+    store.execute(Op::Put(put("b", "1"))).unwrap();
+    store.execute(Op::Put(put("a", "2"))).unwrap();
+    store.execute(Op::DeleteRange(DeleteRangeRequest { key: "b".into(), ..Default::default() })).unwrap();
+    store.execute(Op::Put(put("c", "1"))).unwrap();
     store.compact(Revision::new(4).unwrap()).unwrap();
     store.execute(Op::Alarm(AlarmRequest { action: 1, member_id: 3, alarm: 2 })).unwrap();
     store
@@ -102,8 +102,9 @@ fn use_what_is_found(entries: &[(Family, Vec<u8>, Vec<u8>)]) -> Result<(), Error
     }
     drop(view);
     for key in ["a", "b"] {
-        let _ = store.put(PutRequest { prev_kv: true, lease: 5, ..put(key, "9") });
-        let _ = store.delete_range(DeleteRangeRequest { key: key.into(), prev_kv: true, ..Default::default() });
+        let _ = store.execute(Op::Put(PutRequest { prev_kv: true, lease: 5, ..put(key, "9") }));
+        let _ =
+            store.execute(Op::DeleteRange(DeleteRangeRequest { key: key.into(), prev_kv: true, ..Default::default() }));
     }
     let _ = store.finish_compactions();
     Ok(())

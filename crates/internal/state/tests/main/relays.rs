@@ -43,14 +43,18 @@ fn change(source: &Store, random: &mut StdRng) {
     let delete = DeleteRangeRequest { key: from.into(), range_end: to.into(), ..DeleteRangeRequest::default() };
     let op = |request| RequestOp { request: Some(request) };
     match random.random_range(0..10) {
-        0..6 => drop(source.put(put).unwrap()),
-        6 => drop(source.delete_range(delete).unwrap()),
+        0..6 => drop(source.execute(Op::Put(put)).unwrap()),
+        6 => drop(source.execute(Op::DeleteRange(delete)).unwrap()),
         7 => {
             let other = PutRequest { key: [&put.key[..], b"/2"].concat().into(), ..put.clone() };
             let success = vec![op(Request::RequestPut(other)), op(Request::RequestPut(put))];
-            drop(source.txn(TxnRequest { success, ..TxnRequest::default() }).unwrap());
+            drop(source.execute(Op::Txn(TxnRequest { success, ..TxnRequest::default() })).unwrap());
         }
-        8 => drop(source.delete_range(DeleteRangeRequest { key: put.key, ..DeleteRangeRequest::default() }).unwrap()),
+        8 => drop(
+            source
+                .execute(Op::DeleteRange(DeleteRangeRequest { key: put.key, ..DeleteRangeRequest::default() }))
+                .unwrap(),
+        ),
         _ => {
             let id = random.random_range(1..4);
             source.execute(Op::LeaseRevoke(LeaseRevokeRequest { id })).unwrap();

@@ -20,9 +20,9 @@ fn filled() -> Store {
     store.set_identity(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }).unwrap();
     store.execute(Op::LeaseGrant(LeaseGrantRequest { id: -9, ttl: 60 })).unwrap();
     for (key, lease) in [("a", 0), ("b", 0), ("a", -9), ("c", 0)] {
-        store.put(PutRequest { key: key.into(), value: "v".into(), lease, ..Default::default() }).unwrap();
+        store.execute(Op::Put(PutRequest { key: key.into(), value: "v".into(), lease, ..Default::default() })).unwrap();
     }
-    store.delete_range(DeleteRangeRequest { key: "b".into(), ..Default::default() }).unwrap();
+    store.execute(Op::DeleteRange(DeleteRangeRequest { key: "b".into(), ..Default::default() })).unwrap();
     store.compact(Revision::new(4).unwrap()).unwrap();
     store.execute(Op::Alarm(AlarmRequest { action: 1, member_id: 2, alarm: 1 })).unwrap();
     store

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use stentor_harness::process::{Peer, Server};
 use stentor_proto::peerpb::peer_client::PeerClient;
-use stentor_proto::peerpb::{AskRequest, MembersRequest, Sender};
+use stentor_proto::peerpb::{MembersRequest, PeerCall, Sender, peer_call};
 use tonic::transport::Endpoint;
 
 use super::start_three;
@@ -26,6 +26,6 @@ async fn a_single_node_serves_whatever_strangers_say() {
     let mut peer = PeerClient::new(Endpoint::try_from(url).unwrap().connect_lazy());
     let ids = peer.members(MembersRequest {}).await.unwrap().into_inner();
     let sender = Some(Sender { cluster_id: ids.cluster_id, member_id: 7, to: ids.member_id, lineage: ids.lineage });
-    peer.ask(AskRequest { sender, ..AskRequest::default() }).await.unwrap_err();
+    peer.call(PeerCall { sender, request: Some(peer_call::Request::Ask(Default::default())) }).await.unwrap_err();
     kv(&single).await.put(put("k", "v")).await.unwrap();
 }

@@ -22,12 +22,12 @@ pub(crate) fn fill(store: &Store) -> Result<(), Error> {
     store.set_members(&[MemberRecord { id: 2, ..MemberRecord::default() }])?;
     store.set_identity(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() })?;
     store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 77, ttl: 60 }))?;
-    store.put(put("a", "1", 0))?;
-    store.put(put("a", "2", 77))?;
-    store.put(put("b", "3", 0))?;
-    store.delete_range(DeleteRangeRequest { key: "b".into(), ..Default::default() })?;
+    store.execute(Op::Put(put("a", "1", 0)))?;
+    store.execute(Op::Put(put("a", "2", 77)))?;
+    store.execute(Op::Put(put("b", "3", 0)))?;
+    store.execute(Op::DeleteRange(DeleteRangeRequest { key: "b".into(), ..Default::default() }))?;
     let two = ["c", "d"].map(|key| RequestOp { request: Some(request_op::Request::RequestPut(put(key, "4", 77))) });
-    store.txn(TxnRequest { success: two.to_vec(), ..Default::default() })?;
+    store.execute(Op::Txn(TxnRequest { success: two.to_vec(), ..Default::default() }))?;
     store.compact(Revision::new(3).unwrap_or(Revision::FIRST))?;
     Ok(())
 }

@@ -5,6 +5,7 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, Family, Read};
 use stentor_proto::EtcdError;
+use stentor_proto::storagepb::log_entry::Op;
 
 use super::store;
 use crate::{Outcome, Target};
@@ -34,7 +35,7 @@ fn open_and_use(disk: &Disk) -> Result<(), Error> {
     store::read_everything(&store)?;
     store.finish_compactions()?;
     if store.view().revision().get() < i64::MAX {
-        store.put(store::put("a", "fresh", 0))?;
+        store.execute(Op::Put(store::put("a", "fresh", 0)))?;
     }
     Ok(())
 }

@@ -5,11 +5,9 @@ use std::sync::Arc;
 
 use stentor_raft::{RaftStatus, Role};
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Leadership;
-use crate::cluster;
 use crate::lessor::Lessor;
 
 /// Election timeouts without a leader after which streams end if their client requires a leader.
@@ -17,7 +15,7 @@ const LEADERLESS_AFTER: u32 = 3;
 
 impl Leadership {
     /// Reacts to leader changes until stopped.
-    pub(crate) async fn watch_changes(self: Arc<Self>, lessor: Arc<Lessor>, stop: CancellationToken) {
+    pub(crate) async fn watch_changes(self: Arc<Self>, lessor: Arc<Lessor>) {
         let mut raft_status = self.local.raft_status.clone();
         let mut last = RaftStatus { leader: None, role: Role::Follower, ..*raft_status.borrow() };
         let mut since = Instant::now();
@@ -25,7 +23,12 @@ impl Leadership {
             let now = *raft_status.borrow_and_update();
             let leader = last.leader;
             self.log_change(last, now);
-            self.update_metrics(leader, now.leader, now.role);
+            let metrics = &self.local.metrics.server;
+            metrics.has_leader.set(now.leader.is_some().into());
+            metrics.is_leader.set((now.role == Role::Leader).into());
+            if now.leader.is_some() && now.leader != leader {
+                metrics.leader_changes_seen.inc();
+            }
             if now.leader.is_some() {
                 self.leaderless.send_replace(false);
             } else if leader.is_some() {
@@ -39,7 +42,6 @@ impl Leadership {
             let long_ago = since + self.local.settings.election_timeout * LEADERLESS_AFTER;
             tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
                 changed = raft_status.changed() => if changed.is_err() {
                     // The driver has ended. If it has failed, this member will never have a leader again.
                     self.leaderless.send_if_modified(|lost| !std::mem::replace(lost, now.leader.is_none()));
@@ -69,10 +71,10 @@ impl Leadership {
         match LeaderChange::between(last, now) {
             Some(LeaderChange::Leads) => info!("became leader at term {term}"),
             Some(LeaderChange::Follows(leader)) => {
-                info!("following {} at term {term}", cluster::name_of(&self.local.view(), leader))
+                info!("following {} at term {term}", self.local.name_of(leader))
             }
             // The write failure that caused this was already logged.
-            Some(LeaderChange::LostMajority) if self.health.failure().is_some() => {}
+            Some(LeaderChange::LostMajority) if self.local.health.failure().is_some() => {}
             Some(LeaderChange::LostMajority) => {
                 let no_majority = || format!("no answer from a majority, {}", self.describe_voters());
                 warn!("stopped leading at term {term}: {}", self.backend.outage().unwrap_or_else(no_majority));
@@ -80,15 +82,6 @@ impl Leadership {
             Some(LeaderChange::Replaced) => info!("stopped leading: another member stands for election at term {term}"),
             Some(LeaderChange::StandsForElection) => info!("no leader known, standing for election"),
             None => {}
-        }
-    }
-
-    fn update_metrics(&self, before: Option<u64>, leader: Option<u64>, role: Role) {
-        let metrics = &self.local.metrics.server;
-        metrics.has_leader.set(leader.is_some().into());
-        metrics.is_leader.set((role == Role::Leader).into());
-        if leader.is_some() && leader != before {
-            metrics.leader_changes_seen.inc();
         }
     }
 }

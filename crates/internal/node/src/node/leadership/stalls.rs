@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::Leadership;
@@ -15,34 +14,31 @@ const STALLED_AFTER: u32 = 10;
 
 impl Leadership {
     /// Monitors the store until stopped.
-    pub(crate) async fn watch_stalls(self: Arc<Self>, stop: CancellationToken) {
-        let looking = async {
-            let mut last = Progress::default();
-            loop {
-                let pause = self.local.settings.election_timeout * STALLED_AFTER;
-                if timeout(pause, self.health.wait_for_exhausted_store()).await.is_ok() {
-                    if self.is_leader() {
-                        self.transfer(self.local.settings.election_timeout).await;
-                    }
-                    // Retried if no other member took over.
-                    sleep(pause).await;
-                    continue;
-                }
-                let progress = &self.progress;
-                let now = Progress { applied: progress.applied(), committed: progress.committed() };
-                if now.has_stalled_since(last) && self.is_leader() {
-                    warn!(
-                        applied = now.applied,
-                        committed = now.committed,
-                        "the store has not applied any entry for {} election timeouts: transferring leadership",
-                        STALLED_AFTER
-                    );
+    pub(crate) async fn watch_stalls(self: Arc<Self>) {
+        let mut last = Progress::default();
+        loop {
+            let pause = self.local.settings.election_timeout * STALLED_AFTER;
+            if timeout(pause, self.local.health.wait_for_exhausted_store()).await.is_ok() {
+                if self.local.is_leader() {
                     self.transfer(self.local.settings.election_timeout).await;
                 }
-                last = now;
+                // Retried if no other member took over.
+                sleep(pause).await;
+                continue;
             }
-        };
-        stop.run_until_cancelled(looking).await;
+            let progress = &self.local.progress;
+            let now = Progress { applied: progress.applied(), committed: progress.committed() };
+            if now.has_stalled_since(last) && self.local.is_leader() {
+                warn!(
+                    applied = now.applied,
+                    committed = now.committed,
+                    "the store has not applied any entry for {} election timeouts: transferring leadership",
+                    STALLED_AFTER
+                );
+                self.transfer(self.local.settings.election_timeout).await;
+            }
+            last = now;
+        }
     }
 }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use stentor_proto::peerpb::ProgressResponse;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::Membership;
 use super::timekeeping::{Comparisons, Reading};
@@ -15,23 +15,20 @@ const PERIOD: Duration = Duration::from_secs(4);
 
 impl Membership {
     /// Measures the other members until stopped.
-    pub(crate) async fn measure_others(self: Arc<Self>, stop: CancellationToken) {
-        let measuring = async {
-            self.set_clock().await;
-            let mut comparisons = Comparisons::default();
-            loop {
-                sleep(PERIOD).await;
-                self.measure(&mut comparisons).await;
-            }
-        };
-        stop.run_until_cancelled(measuring).await;
+    pub(crate) async fn measure_others(self: Arc<Self>) {
+        self.set_clock().await;
+        let mut comparisons = Comparisons::default();
+        loop {
+            sleep(PERIOD).await;
+            self.measure(&mut comparisons).await;
+        }
     }
 
     async fn measure(&self, comparisons: &mut Comparisons) {
         let others = self.local.other_members();
-        let leads = self.leadership.is_leader() && !others.is_empty();
-        let (committed, followers) =
-            if leads { self.leadership.followers().await.unwrap_or_default() } else { Default::default() };
+        let leads = self.local.is_leader() && !others.is_empty();
+        let ProgressResponse { committed, followers } =
+            if leads { self.backend.followers().await.unwrap_or_default() } else { Default::default() };
         self.local.metrics.followers.set(committed, &followers);
         let readings = join_all(others.into_iter().map(|other| self.probe(other))).await;
         self.compare_clocks(&readings.into_iter().flatten().collect::<Vec<_>>(), comparisons).await;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join, join_all};
+use stentor_proto::peerpb::ProgressResponse;
 use stentor_proto::storagepb::MemberRecord;
-use stentor_raft::Follower;
 use tokio::time::timeout;
 
 use super::Membership;
@@ -35,13 +35,10 @@ impl Membership {
         Box::pin(async move {
             let members: Vec<_> = self.local.view().members().iter().cloned().collect();
             let leader = self.leadership.leader();
-            let answers = join_all(members.into_iter().map(|member| async move {
-                let is_reachable = self.is_reachable(member.id).await;
-                (member, is_reachable)
-            }));
+            let answers = join_all(members.iter().map(|member| self.is_reachable(member.id)));
             let (answers, progress) = join(answers, self.progress_at(leader)).await;
             let lag = |id| {
-                let (committed, followers) = progress.as_ref()?;
+                let ProgressResponse { committed, followers } = progress.as_ref()?;
                 let follower = followers.iter().find(|follower| follower.id == id);
                 Some(follower.map_or(0, |follower| committed.saturating_sub(follower.matched)))
             };
@@ -53,19 +50,19 @@ impl Membership {
                 lag_entries: lag(member.id),
                 name: member.name,
             };
-            answers.into_iter().map(state).collect()
+            members.into_iter().zip(answers).map(state).collect()
         })
     }
 
     async fn is_reachable(&self, id: u64) -> bool {
-        id == self.local.identity.member_id || matches!(timeout(ANSWER_TIME, self.backend.members(id)).await, Ok(Ok(_)))
+        id == self.local.id() || matches!(timeout(ANSWER_TIME, self.backend.members(id)).await, Ok(Ok(_)))
     }
 
     /// Returns the leader's commit index and the progress of its followers.
-    async fn progress_at(&self, leader: Option<u64>) -> Option<(u64, Vec<Follower>)> {
+    async fn progress_at(&self, leader: Option<u64>) -> Option<ProgressResponse> {
         let asking = async {
             match leader? {
-                own if own == self.local.identity.member_id => self.leadership.followers().await.ok(),
+                own if own == self.local.id() => self.backend.followers().await.ok(),
                 other => self.backend.progress(other).await.ok(),
             }
         };

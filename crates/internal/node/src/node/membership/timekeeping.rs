@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::Membership;
-use crate::clock::Bounds;
+use crate::clock::{Bounds, Trust};
 
 /// Time for which the median must differ before the cluster time jumps to it. Shorter errors have no effect.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ impl Membership {
         let mut may_guess_at = None;
         loop {
             self.leadership.wait_for_leader().await;
-            if self.leadership.is_leader() {
+            if self.local.is_leader() {
                 // Members that start together need a moment to reach each other.
                 let at = may_guess_at.get_or_insert(Instant::now() + self.local.settings.election_timeout);
                 self.choose_time(Instant::now() >= *at).await;
@@ -75,7 +75,7 @@ impl Membership {
         let Some(median) = self.median(&readings).filter(|median| median.is_narrow() || may_guess) else { return };
         // If the clocks disagree, this is the earliest one. None can be right if it is behind the newest change.
         let origin = median.low.max(self.origin_of_newest_change());
-        clock.set(origin, !median.is_narrow() || origin - median.high > CLOCK_TOLERANCE_MS);
+        clock.set(origin, Trust::doubtful_if(!median.is_narrow() || origin - median.high > CLOCK_TOLERANCE_MS));
     }
 
     /// Takes the cluster time from another member. Returns false if that doesn't know it.
@@ -83,13 +83,13 @@ impl Membership {
         let Some(theirs) = reading.cluster else { return false };
         let own = self.local.clock.origin().filter(|own| theirs.nearest(*own) == *own);
         // Being behind does less harm than being ahead, since the times of changes never decrease.
-        self.local.clock.set(own.unwrap_or(theirs.low), reading.is_doubtful);
+        self.local.clock.set(own.unwrap_or(theirs.low), Trust::doubtful_if(reading.is_doubtful));
         true
     }
 
     /// Adjusts the clock to the readings of the other members, and reports drift.
     pub(super) async fn compare_clocks(&self, readings: &[Reading], comparisons: &mut Comparisons) {
-        match self.median(readings).filter(|_| self.leadership.is_leader()) {
+        match self.median(readings).filter(|_| self.local.is_leader()) {
             Some(median) => self.follow_median(median, comparisons).await,
             None => {
                 comparisons.jumps_at = None;
@@ -108,7 +108,7 @@ impl Membership {
         let (from, to) = (own.max(newest_change), median.nearest(own));
         if (to - from).abs() <= CLOCK_TOLERANCE_MS {
             comparisons.jumps_at = None;
-            return clock.set(to, clock.is_doubtful() && !median.is_narrow());
+            return clock.set(to, Trust::doubtful_if(clock.is_doubtful() && !median.is_narrow()));
         }
         // A change from the future keeps the times of all later ones from advancing.
         let is_stuck = newest_change - own > CLOCK_TOLERANCE_MS;
@@ -116,19 +116,19 @@ impl Membership {
         let was_guessed = clock.is_doubtful() && to > from;
         let patience = if was_guessed { Duration::ZERO } else { PATIENCE };
         if !is_stuck && *comparisons.jumps_at.get_or_insert(Instant::now() + patience) > Instant::now() {
-            return clock.set(own, true);
+            return clock.set(own, Trust::Doubtful);
         }
         // The clock is set first, so that no change with the old time follows the jump in the log.
-        clock.set(to, true);
+        clock.set(to, Trust::Doubtful);
         let [from_unix_ms, to_unix_ms] = [from, to].map(|origin| clock.time_of(origin, Instant::now()));
         let jump = ClockJump { from_unix_ms, to_unix_ms, ..ClockJump::default() };
         if self.writes.write(&Caller::Member, Op::ClockJump(jump)).await.is_err() {
             // The next comparison tries again.
-            return clock.set(own, true);
+            return clock.set(own, Trust::Doubtful);
         }
         warn!(by_ms = to - from, "the cluster time has jumped: earlier revisions can't be found reliably by time");
         comparisons.jumps_at = None;
-        clock.set(to, !median.is_narrow());
+        clock.set(to, Trust::doubtful_if(!median.is_narrow()));
     }
 
     fn report_drift(&self, readings: &[Reading], comparisons: &mut Comparisons) {
@@ -155,7 +155,7 @@ impl Membership {
     /// Returns the median of the voters' system clocks, if most of them are known.
     fn median(&self, readings: &[Reading]) -> Option<Bounds> {
         let voters = self.backend.timekeepers();
-        let clock_of = |voter: &u64| match *voter == self.local.identity.member_id {
+        let clock_of = |voter: &u64| match *voter == self.local.id() {
             true => Some(self.local.clock.system_origin()),
             false => readings.iter().find(|reading| reading.member == *voter).map(|reading| reading.system),
         };

@@ -15,7 +15,7 @@ use crate::integrity::{Account, Damage, Evidence, Promises, Testimony};
 use crate::proposals::Halt;
 
 /// A lineage that has lost writes, and must be followed by another one.
-pub(in crate::replication) struct Broken {
+pub(super) struct Broken {
     lineage: u64,
     /// The last term in which this member has proposed the next one.
     proposed_in: u64,
@@ -33,7 +33,7 @@ impl Driver {
             committed,
             floor: self.replica.floor().index,
             voters: self.replica.membership().voters.iter().copied().collect(),
-            lineage: self.store.view().lineage().id,
+            lineage: self.local.view().lineage().id,
             leader: status.leader.filter(|_| takes_part || status.role == Role::Leader),
         }
     }
@@ -53,8 +53,8 @@ impl Driver {
             self.peers.ask_witnesses();
         }
         let held_index = self.held_by(id);
-        let view = self.store.view();
-        let judge = self.integrity.judge();
+        let view = self.local.view();
+        let judge = self.local.integrity.judge();
         Ok(WitnessResponse {
             held_index,
             conflicts,
@@ -75,7 +75,7 @@ impl Driver {
         let log = answer.log.unwrap_or_default();
         // Only the member with the longer log can compare the logs.
         let conflicts =
-            answer.conflicts || self.replica.contradicts(&log) || stores_conflict(&self.store.view(), &answer);
+            answer.conflicts || self.replica.contradicts(&log) || stores_conflict(&self.local.view(), &answer);
         let position = |LogMark { term, index, .. }| LogPosition { term, index };
         let account = Account {
             term: log.term,
@@ -95,27 +95,29 @@ impl Driver {
 
     /// Gives the state of the replica and any further evidence to the judge, and acts on its conclusions.
     pub(super) fn weigh(&mut self, evidence: Option<Evidence>) -> Result<(), Halt> {
-        self.integrity.weigh(Evidence::Own(self.account()));
-        evidence.into_iter().for_each(|evidence| self.integrity.weigh(evidence));
-        if self.broken.is_none() && self.integrity.judge().has_lost_writes() {
+        // The own state goes first. Against an earlier one, the judge would take entries that have arrived since for
+        // lost.
+        self.local.integrity.weigh(Evidence::Own(self.account()));
+        evidence.into_iter().for_each(|evidence| self.local.integrity.weigh(evidence));
+        if self.broken.is_none() && self.local.integrity.judge().has_lost_writes() {
             warn!(
                 "members went back to older copies of their data, so writes may be lost: a new lineage will begin, and \
                  clients must then list their keys again"
             );
-            self.broken = Some(Broken { lineage: self.store.view().lineage().id, proposed_in: 0 });
+            self.broken = Some(Broken { lineage: self.local.view().lineage().id, proposed_in: 0 });
         }
-        let promises = self.integrity.judge().promises();
+        let promises = self.local.integrity.judge().promises();
         if let Some(promises) = promises {
             self.keep(promises)?;
         }
-        self.replica.require(self.integrity.judge().required_log());
+        self.replica.require(self.local.integrity.judge().required_log());
         Ok(())
     }
 
     /// Makes an outdated member keep the promises that it has forgotten, so that it can take part again. If the disk is
     /// full, it stays outdated.
     pub(super) fn keep(&mut self, Promises { floor, term }: Promises) -> Result<(), Halt> {
-        if self.retry.is_some() || !self.integrity.judge().is_outdated() {
+        if self.retry.is_some() || !self.local.integrity.judge().is_outdated() {
             return Ok(());
         }
         if self.replica.lacks_store() {
@@ -130,27 +132,29 @@ impl Driver {
         if self.retry.is_some() {
             return Ok(());
         }
-        let time_unix_ms = self.peers.wall_unix_ms();
+        let time_unix_ms = self.local.clock.unix_ms();
         let repair = Some(Repair { floor_term: floor.term, floor_index: floor.index, time_unix_ms });
-        match self.store.set_identity(&Identity { repair, ..self.identity }).map_err(Halt::Store) {
+        match self.local.store.set_identity(&Identity { repair, ..self.local.identity }).map_err(Halt::Store) {
             Err(halt) if halt.is_transient() => return Ok(()),
             stored => stored?,
         }
+        // The member takes part again only now that the floor is on disk. It may soon have the entry whose loss has
+        // revealed it, and after a crash nothing else would restrict its votes.
         self.replica.set_floor(floor);
-        self.metrics.corruption.last_repair.set((time_unix_ms / 1000) as i64);
-        self.integrity.weigh(Evidence::Floor);
+        self.local.metrics.corruption.last_repair.set((time_unix_ms / 1000) as i64);
+        self.local.integrity.weigh(Evidence::Floor);
         Ok(())
     }
 
     /// Proposes the lineage that follows a broken one, once in each term. A new leader does so before any other write.
     pub(super) fn end_broken_lineage(&mut self) {
         let Some(Broken { lineage, proposed_in }) = self.broken else { return };
-        if lineage != self.store.view().lineage().id {
+        if lineage != self.local.view().lineage().id {
             self.broken = None;
         } else if proposed_in < self.replica.term() {
-            let id = cluster::new_lineage_id(&self.environment);
+            let id = cluster::new_lineage_id(&self.local.environment);
             // A relay has the revisions of its source, and copies the lost writes again.
-            let bump_unix_ms = (!self.store.view().is_relay()).then(|| self.peers.wall_unix_ms());
+            let bump_unix_ms = (!self.local.view().is_relay()).then(|| self.local.clock.unix_ms());
             if self.propose_own(Op::BeginLineage(BeginLineage { id, bump_unix_ms, is_fork: false, parent: lineage })) {
                 self.broken = Some(Broken { lineage, proposed_in: self.replica.term() });
             }

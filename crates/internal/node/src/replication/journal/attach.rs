@@ -130,12 +130,11 @@ fn known_by(store: &Store, identity: Option<Identity>) -> Result<Option<Known>, 
 }
 
 /// Returns the label of a new journal.
-fn new_label(environment: &Environment, is_restored: bool) -> Label {
+fn new_label(environment: &Environment) -> Label {
     Label {
         cluster_id: (environment.random)().max(1),
         generation: (environment.wall_unix_ms)().max(1),
-        is_restored,
-        reopening: 0,
+        ..Label::default()
     }
 }
 
@@ -185,7 +184,7 @@ impl Examiner<'_> {
         let reply = match self.visitor.look(known.map_or(0, |known| known.place.position)).await {
             // An operator who accepts a loss expects the rest of the data to be there.
             Err(error) if error.kind == ErrorKind::Missing && known.is_none() && !self.is_forced => {
-                within(limit, database.create(new_label(self.environment, false).to_bytes())).await?;
+                within(limit, database.create(new_label(self.environment).to_bytes())).await?;
                 info!("the database had no cluster of this name: created an empty one");
                 return Ok(None);
             }
@@ -263,7 +262,8 @@ pub fn restore<'a>(
     environment: &'a Environment,
 ) -> BoxFuture<'a, Result<(), JournalError>> {
     Box::pin(async move {
-        within(snapshots::CALL_TIME, database.create(new_label(environment, true).to_bytes())).await?;
+        let label = Label { is_restored: true, ..new_label(environment) };
+        within(snapshots::CALL_TIME, database.create(label.to_bytes())).await?;
         let head = Visitor::new(database, environment, snapshots::CALL_TIME).look(0).await?.head;
         if !Label::from_bytes(&head.label)?.is_restored || head.snapshot.is_some() {
             return Err(JournalError::Exists);

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use stentor_proto::storagepb::member_change::Change;
-use stentor_proto::storagepb::{MemberChange, MemberRecord, log_entry::Op};
+use stentor_proto::storagepb::{MemberChange, MemberRecord};
 use stentor_state::Caller;
 use tracing::{debug, info};
 
 use super::Journal;
-use super::error::{call_time, within};
+use super::error::within;
 use crate::cluster;
 use crate::node::{Local, Node};
 use crate::proposals::ProposeError;
@@ -28,22 +28,15 @@ pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
 }
 
 async fn attend(node: &Node, journal: &Journal) -> Result<(), ProposeError> {
-    let Local { store, settings, environment, clock, .. } = &*node.local;
-    let own = journal.member_id;
+    let Local { store, settings, environment, .. } = &*node.local;
+    let own = node.local.id();
     if store.view().members().get(own).is_none() {
         node.replication.barrier.pass().await?;
-        if store.view().awaits_lineage() {
-            // The first revision is derived from the time, so it must not depend on this member's clock alone.
-            clock.until_set().await;
-        }
-        let awaited = cluster::awaited_lineage(&store.view(), environment);
-        if let Some(op) = awaited {
-            node.writes.write(&Caller::Member, op).await?;
-        }
+        node.membership.begin_awaited_lineage().await?;
         let record = MemberRecord { peer_urls: Vec::new(), ..cluster::own(settings, own) };
         change(node, Change::Arrive(record), cluster::new_lineage_id(environment)).await?;
     }
-    if !node.leadership.is_leader() {
+    if !node.local.is_leader() {
         return Ok(());
     }
     // The members are read first: the outlook knows the author of each row that is applied.
@@ -51,12 +44,12 @@ async fn attend(node: &Node, journal: &Journal) -> Result<(), ProposeError> {
     let others = journal.outlook.borrow().others.clone();
     for (id, _) in others.iter().filter(|(_, other)| other.is_gone) {
         // If this fails, the presence is listed again.
-        let _ = within(call_time(settings.election_timeout), journal.database.forget(*id)).await;
+        let _ = within(journal.call_time(), journal.database.forget(*id)).await;
     }
     let absent: Vec<u64> = members.voters().filter(|id| *id != own && !others.contains_key(id)).collect();
     let mut departures = Vec::new();
     for id in absent {
-        info!("{} no longer runs: removing it from the members", cluster::name_of(&store.view(), id));
+        info!("{} no longer runs: removing it from the members", node.local.name_of(id));
         departures.push(change(node, Change::Depart(id), 0));
     }
     try_join_all(departures).await.map(drop)
@@ -64,5 +57,5 @@ async fn attend(node: &Node, journal: &Journal) -> Result<(), ProposeError> {
 
 async fn change(node: &Node, change: Change, lineage_id: u64) -> Result<(), ProposeError> {
     let change = MemberChange { change: Some(change), lineage_id, ..MemberChange::default() };
-    node.writes.write(&Caller::Member, Op::Member(change)).await.map(drop)
+    node.membership.change_members(&Caller::Member, change).await.map(drop)
 }

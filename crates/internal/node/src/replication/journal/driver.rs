@@ -4,14 +4,13 @@
 //! batches grow with the load, and a single write waits for no timer.
 
 use std::collections::BTreeMap;
-use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use prost::Message as _;
 use stentor_journal::{Cursor, DatabaseError, Fault, Label, News, Options, Place, Protocol, Reply};
 use stentor_mvcc::LogPosition;
@@ -21,21 +20,19 @@ use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{JournalCursor, LogEntry, MemberChange, log_entry::Op};
 use stentor_raft::{Committed, Payload, RaftStatus, Role};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::attach::Origin;
-use super::error::{Outage, call_time, within};
+use super::error::{Outage, within};
 use super::{Command, Journal, JournalError, Loaded, Outlook, attendance, cursor_of, letters, snapshots, vitals_of};
 use crate::blocking::yield_to_ready_tasks;
-use crate::integrity::Integrity;
-use crate::metrics::Metrics;
-use crate::node::Node;
-use crate::proposals::{Halt, Part, Proposal, WriteHealth};
-use crate::replication::applier::{Work, bytes_of};
-use crate::replication::{self, Checksums, Feed, Link, Mark, Parts, Replication, Task};
-use crate::storage::Received;
+use crate::node::{Local, Node};
+use crate::proposals::{Halt, Part, Proposal};
+use crate::replication::applier::Work;
+use crate::replication::{self, Feed, Mark, Parts, Replication};
+use crate::wait::until_instant;
 
 /// Maximum number of bytes of entries that wait for the applier. Beyond it, no rows are read or appended.
 const MAX_UNAPPLIED_BYTES: usize = 32 << 20;
@@ -61,12 +58,15 @@ pub(super) fn own_entry(op: Op) -> Bytes {
 }
 
 /// Prepares replication through a journal.
-pub(crate) fn join(parts: &Parts<'_>, origin: Origin) -> Replication {
-    let (member_id, settings) = (parts.identity.member_id, parts.settings);
-    let (progress, checksums) = replication::progress_of(&parts.store);
-    let (index, cursor) = (progress.applied(), cursor_of(parts.store.view().journal_cursor()));
+pub(crate) fn join(parts: Parts, origin: Origin) -> Replication {
+    let local = parts.local.clone();
+    let stop = parts.stop.clone();
+    let received = parts.received.clone();
+    let settings = &local.settings;
+    let index = local.progress.applied();
+    let cursor = cursor_of(local.view().journal_cursor());
     let options = Options {
-        member: member_id,
+        member: local.id(),
         election_timeout: settings.election_timeout,
         heartbeat: settings.heartbeat_interval,
     };
@@ -77,35 +77,22 @@ pub(crate) fn join(parts: &Parts<'_>, origin: Origin) -> Replication {
     let (command_queue, commands) = mpsc::channel(MAX_COMMANDS);
     let (outbox, unsent) = mpsc::channel(letters::MAX_REQUESTS);
     let journal = Arc::new(Journal {
-        member_id,
+        local: local.clone(),
         database: origin.database,
         started: Instant::now(),
-        clock: parts.clock.clone(),
-        progress: progress.clone(),
         commands: command_queue,
         outlook: watch::Sender::default(),
-        standing: watch::Sender::default(),
         calls: letters::Calls::default(),
         outbox,
-        unsent: unsent.into(),
-        election_timeout: settings.election_timeout,
     });
-    journal.update_standing(&parts.store);
-    let link = Link {
-        backend: journal.clone(),
-        status: RaftStatus { term: cursor.term, leader: None, role: Role::Follower },
-        progress,
-        checksums: checksums.clone(),
-        standing: journal.standing.subscribe(),
-        // Nobody is removed for good.
-        removed: watch::channel(false).1,
-        subscriber: journal.clone(),
-    };
-    let (handle, feed, mut applier) = replication::connect(parts, link);
+    journal.update_standing();
+    parts.raft_status.send_modify(|status| status.term = cursor.term);
+    let (handle, feed, mut applier) = replication::connect(parts, journal.clone());
     // The cursor in the store must describe all of its entries.
     applier.keeps_work_whole = true;
     let driver = Driver {
-        journal,
+        local,
+        journal: journal.clone(),
         protocol,
         feed,
         commands,
@@ -116,18 +103,22 @@ pub(crate) fn join(parts: &Parts<'_>, origin: Origin) -> Replication {
         outage: Outage::default(),
         is_busy: false,
         has_horizon: false,
-        checksums,
         awaited_checksums: BTreeMap::new(),
-        received: parts.received.clone(),
-        health: handle.health.clone(),
-        integrity: parts.integrity.clone(),
-        metrics: parts.metrics.clone(),
     };
-    Replication { handle, driver: replication::Driver::Journal(Box::new(driver)), applier }
+    let tasks = Box::new(|node: Arc<Node>| {
+        vec![
+            ("attendance", attendance::run(node.clone(), journal.clone()).boxed()),
+            ("letters", letters::run(node, journal.clone(), unsent).boxed()),
+            ("snapshot-writer", snapshots::run_writer(journal.clone()).boxed()),
+            ("snapshot-loader", snapshots::run_loader(journal, received).boxed()),
+        ]
+    });
+    Replication { handle, peers: None, driver: driver.run(stop).boxed(), applier, tasks }
 }
 
 /// The task that owns the protocol.
-pub(crate) struct Driver {
+struct Driver {
+    local: Arc<Local>,
     journal: Arc<Journal>,
     protocol: Protocol,
     feed: Feed,
@@ -145,13 +136,8 @@ pub(crate) struct Driver {
     is_busy: bool,
     /// True if the last reply had a horizon.
     has_horizon: bool,
-    checksums: Arc<Checksums>,
     /// Checksums of members that are ahead, by id.
     awaited_checksums: BTreeMap<u64, Option<Mark>>,
-    received: Arc<dyn Received>,
-    health: Arc<WriteHealth>,
-    integrity: Arc<Integrity>,
-    metrics: Metrics,
 }
 
 type Exchanging = BoxFuture<'static, Result<Reply, DatabaseError>>;
@@ -169,55 +155,39 @@ enum Input {
 }
 
 impl Driver {
-    /// See [`replication::Driver::tasks`].
-    pub(crate) fn tasks(self, node: &Arc<Node>, stop: &CancellationToken) -> (BoxFuture<'static, ()>, Vec<Task>) {
-        let others: [Task; 4] = [
-            ("attendance", attendance::run(node.clone(), self.journal.clone()).boxed()),
-            ("letters", letters::run(node.clone(), self.journal.clone()).boxed()),
-            ("snapshot-writer", snapshots::run_writer(node.clone(), self.journal.clone()).boxed()),
-            (
-                "snapshot-loader",
-                snapshots::run_loader(node.clone(), self.journal.clone(), self.received.clone()).boxed(),
-            ),
-        ];
-        let until_stop = |(name, task): Task| (name, stop.clone().run_until_cancelled_owned(task).map(drop).boxed());
-        (self.run(stop.clone()).boxed(), others.map(until_stop).into())
-    }
-
     /// Runs until the member has left, or until it can't continue.
     async fn run(mut self, stop: CancellationToken) {
         let ended = self.drive(&stop).await;
         self.journal.outlook.send_modify(|outlook| outlook.others.clear());
         let mut may_leave = true;
         if let Err(halt) = ended {
-            self.feed.raft_status.send_modify(|status| (status.leader, status.role) = (None, Role::Follower));
+            self.feed.publish_no_leader();
+            // Stop serving before marking the loss, which may take many attempts.
             if let Halt::Journal(error) = &halt {
-                self.journal.standing.send_modify(|standing| standing.is_refused = true);
-                self.metrics.journal.lost.set(matches!(error, JournalError::Lost(_)).into());
+                self.local.standing.send_modify(|standing| standing.is_refused = true);
+                self.local.metrics.journal.lost.set(matches!(error, JournalError::Lost(_)).into());
             }
             if let Halt::Journal(JournalError::Lost(Fault::Lost { label, .. })) = &halt {
                 // Without the mark, the presence at least makes the others wait for a while.
                 may_leave = self.mark_lost(*label, &stop).await;
             }
-            self.integrity.report_halt(&halt);
-            self.health.fail(Part::Log, &halt);
-            self.feed.pending.fail(&halt);
+            replication::fail(&self.local, &self.feed.pending, Part::Log, &halt);
         }
         if may_leave && !self.outage.lasts() {
             // If this fails, the leader removes the presence.
-            let _ = within(self.journal.election_timeout, self.journal.database.forget(self.journal.member_id)).await;
+            let _ = within(self.local.settings.election_timeout, self.journal.database.forget(self.local.id())).await;
         }
     }
 
     /// Tells all members that the journal has lost rows. Returns whether that has worked.
     async fn mark_lost(&mut self, label: Label, stop: &CancellationToken) -> bool {
-        let (database, limit) = (&*self.journal.database, call_time(self.journal.election_timeout));
+        let (database, limit) = (&*self.journal.database, self.journal.call_time());
         for _ in 0..MARKING_ATTEMPTS {
             match within(limit, database.mark_lost(label.to_bytes())).await {
                 Ok(()) => return true,
                 Err(error) => warn!(%error, "can't tell the other members that the database has lost writes"),
             }
-            if stop.run_until_cancelled(sleep(self.journal.election_timeout / 4)).await.is_none() {
+            if stop.run_until_cancelled(sleep(self.local.settings.election_timeout / 4)).await.is_none() {
                 break;
             }
         }
@@ -225,7 +195,7 @@ impl Driver {
     }
 
     async fn drive(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
-        let mut damaged = pin!(self.integrity.damaged());
+        let mut damaged = pin!(self.local.integrity.damaged());
         let mut hints = self.journal.database.hints();
         let mut exchanging: Option<Exchanging> = None;
         let (mut leave_by, mut is_drained) = (None::<Duration>, false);
@@ -236,6 +206,7 @@ impl Driver {
             }
             self.publish_status();
             self.follow_applier();
+            // A member that is out of touch with the database doesn't wait for it to leave.
             if leave_by.is_some_and(|at| now >= at || self.protocol.lapses_at().is_none()) {
                 return Ok(());
             }
@@ -257,10 +228,10 @@ impl Driver {
             let input = tokio::select! {
                 biased;
                 damage = &mut damaged => return Err(Halt::Damaged(damage)),
-                () = self.feed.work.closed() => return self.health.failure().map_or(Ok(()), Err),
+                () = self.feed.work.closed() => return self.local.health.failure().map_or(Ok(()), Err),
                 () = stop.cancelled(), if leave_by.is_none() => Input::Stop,
-                reply = replied(&mut exchanging) => Input::Replied(reply),
-                () = self.journal.progress.reached() => Input::Other,
+                Some(reply) = OptionFuture::from(exchanging.as_mut()) => Input::Replied(reply),
+                () = self.local.progress.reached() => Input::Other,
                 Some(command) = self.commands.recv() => Input::Command(command),
                 Ok(()) = hints.changed() => Input::Hint,
                 proposal = self.feed.proposals.recv(), if takes_proposals => Input::Propose(proposal),
@@ -268,14 +239,15 @@ impl Driver {
                     self.feed.reads.rounds.add(read);
                     Input::Other
                 }
-                () = until(wake_at.map(|at| self.journal.started + at)) => Input::Other,
+                () = until_instant(wake_at.map(|at| self.journal.started + at)) => Input::Other,
             };
             match input {
                 Input::Stop => {
                     // Accepted proposals are still appended, but no new ones are accepted.
                     self.feed.proposals.close();
                     self.protocol.decline_leadership();
-                    leave_by = Some(self.journal.started.elapsed() + LEAVING_TIMEOUT * self.journal.election_timeout);
+                    leave_by =
+                        Some(self.journal.started.elapsed() + LEAVING_TIMEOUT * self.local.settings.election_timeout);
                 }
                 Input::Replied(reply) => {
                     exchanging = None;
@@ -294,8 +266,9 @@ impl Driver {
                     }
                 }
                 Input::Propose(None) => {
+                    // The departure follows the last proposal, so the member is listed for as long as it writes.
                     is_drained = true;
-                    let change = Some(Change::Depart(self.journal.member_id));
+                    let change = Some(Change::Depart(self.local.id()));
                     self.protocol.propose(own_entry(Op::Member(MemberChange { change, ..MemberChange::default() })));
                     self.protocol.leave();
                 }
@@ -314,9 +287,7 @@ impl Driver {
 
     /// Takes everything that can share the next exchange.
     fn gather(&mut self) {
-        while let Ok(read) = self.feed.reads.queue.try_recv() {
-            self.feed.reads.rounds.add(read);
-        }
+        self.feed.reads.gather();
         // Proposals without a waiting caller are skipped, since they must not be applied over newer writes.
         let pending = &self.feed.pending;
         self.protocol
@@ -331,17 +302,19 @@ impl Driver {
     }
 
     fn begin(&mut self) -> Exchanging {
+        // A round begins only with an exchange. One that is under way may have read the head before a write that was
+        // acknowledged before these reads arrived.
         if let Some(number) = self.feed.reads.rounds.next() {
             self.round = Some((number, None));
         }
-        let Mark { index: applied, checksum } = self.checksums.newest().unwrap_or_default();
+        let Mark { index: applied, checksum } = self.local.checksums.newest().unwrap_or_default();
         let lag_entries = self.index.saturating_sub(applied) + self.protocol.rows_behind();
-        let vitals = Vitals { applied, checksum, lag_entries, clocks: Some(self.journal.clock.report()) };
+        let vitals = Vitals { applied, checksum, lag_entries, clocks: Some(self.local.clock.report()) };
         let exchange = self.protocol.begin(self.journal.started.elapsed(), vitals.encode_to_vec().into());
         self.appending = exchange.append.as_ref().map(|append| (Instant::now(), append.batch.data.len()));
-        self.metrics.journal.exchanges.inc();
+        self.local.metrics.journal.exchanges.inc();
         // After a failure, the call may have to connect, and a slow database must get its chance.
-        let limit = call_time(self.journal.election_timeout) * if self.outage.lasts() { 2 } else { 1 };
+        let limit = self.journal.call_time() * if self.outage.lasts() { 2 } else { 1 };
         let database = self.journal.database.clone();
         Box::pin(async move { within(limit, database.exchange(exchange)).await })
     }
@@ -350,14 +323,14 @@ impl Driver {
         self.protocol.fail(self.journal.started.elapsed());
         self.end_round(None);
         self.outage.failed(&error);
-        self.metrics.journal.failing.set(1);
-        self.metrics.journal.failed_exchanges.inc();
+        self.local.metrics.journal.failing.set(1);
+        self.local.metrics.journal.failed_exchanges.inc();
         self.journal.outlook.send_modify(|outlook| outlook.error = Some(error));
         self.publish_outlook();
     }
 
     fn finish(&mut self, reply: Reply) -> Result<(), Fault> {
-        let metrics = &self.metrics.journal;
+        let metrics = &self.local.metrics.journal;
         if let Some((began, bytes)) = self.appending.filter(|_| reply.has_appended) {
             metrics.appended_rows.inc();
             metrics.appended_bytes.inc_by(bytes as u64);
@@ -370,6 +343,8 @@ impl Driver {
             info!("the database was restarted or has failed over: waiting until the other members have checked it");
         }
         self.end_round(horizon);
+        // The outlook precedes the rows. Otherwise the leader could apply the arrival of a member that its outlook
+        // lacks, and remove it as absent.
         if has_listed || has_recovered || self.protocol.needs_snapshot() {
             self.publish_outlook();
             self.compare_checksums();
@@ -396,6 +371,8 @@ impl Driver {
     /// Passes the entries of a row to the applier, followed by one that records the cursor.
     fn commit(&mut self, row: stentor_journal::Committed) {
         let Cursor { place: Place { position, checksum }, term, leader, bytes } = row.cursor;
+        // The store writes the cursor in the same batch as the row, so after any crash it says which rows the cache
+        // has.
         let end = own_entry(Op::JournalCursor(JournalCursor { position, checksum, term, leader, bytes }));
         let committed = |(data, index)| Committed {
             position: LogPosition { term, index },
@@ -404,9 +381,7 @@ impl Driver {
         };
         let entries: Vec<_> = row.entries.into_iter().chain([end]).zip(self.index + 1..).map(committed).collect();
         self.index += entries.len() as u64;
-        self.journal.progress.add_waiting(bytes_of(&entries));
-        // An error means that the applier has ended. Then the member stops.
-        let _ = self.feed.work.send(Work::Apply(entries));
+        self.feed.send(Work::Apply(entries));
     }
 
     /// Continues after the loaded snapshot, if there is one. No exchange may be under way.
@@ -423,47 +398,46 @@ impl Driver {
             store.refuse();
             return Err(Fault::Lost { label: self.protocol.label(), known, end });
         }
+        // The reply to an exchange under way would continue the old cursor, which is why there must be none.
         self.protocol.skip_to(cursor);
         self.index = applied.index;
         self.publish_outlook();
         self.publish_progress();
-        // An error means that the applier has ended. Then the member stops.
-        let _ = self.feed.work.send(Work::Install(store, applied));
+        self.feed.send(Work::Install(store, applied));
         Ok(())
     }
 
     /// Serves the reads whose entries are applied, and pauses the protocol while the applier lags.
     fn follow_applier(&mut self) {
-        let (progress, rounds) = (&self.journal.progress, &mut self.feed.reads.rounds);
+        let (progress, reads) = (&self.local.progress, &mut self.feed.reads);
+        // The horizon is the position of a row, and a reply may end before it. Only once all rows up to it are passed
+        // on does `index` cover them.
         if let Some((number, Some(horizon))) = self.round
             && horizon <= self.protocol.cursor().place.position
             && !self.protocol.needs_snapshot()
         {
-            rounds.answered(number, self.index);
+            reads.rounds.answered(number, self.index);
             self.round = None;
         }
         let applied = progress.applied();
-        for read in rounds.served(applied) {
-            // The caller may be gone.
-            let _ = read.send(());
-        }
+        reads.serve(applied);
         let lags =
             self.index.saturating_sub(applied) >= MAX_UNAPPLIED || progress.waiting_bytes() >= MAX_UNAPPLIED_BYTES;
         self.protocol.set_paused(lags);
-        progress.set_awaited(lags.then_some(applied + 1).or(rounds.awaited()));
+        progress.set_awaited(lags.then_some(applied + 1).or(reads.rounds.awaited()));
     }
 
     fn publish_status(&self) {
         let leader = self.protocol.leader();
-        let role = if leader == Some(self.journal.member_id) { Role::Leader } else { Role::Follower };
+        let role = if leader == Some(self.local.id()) { Role::Leader } else { Role::Follower };
         let now = RaftStatus { term: self.protocol.cursor().term, leader, role };
         self.feed.raft_status.send_if_modified(|status| std::mem::replace(status, now) != now);
     }
 
     fn publish_progress(&self) {
-        self.journal.progress.set_committed(self.index);
-        self.metrics.server.proposals_committed.set(self.index as i64);
-        self.metrics.journal.position.set(self.protocol.cursor().place.position as i64);
+        self.local.progress.set_committed(self.index);
+        self.local.metrics.server.proposals_committed.set(self.index as i64);
+        self.local.metrics.journal.position.set(self.protocol.cursor().place.position as i64);
     }
 
     /// Tells the other tasks what the protocol knows. This happens a few times per election timeout.
@@ -472,7 +446,7 @@ impl Driver {
         let (others, snapshot) = (self.protocol.others(), self.protocol.snapshot().cloned());
         let since_snapshot =
             self.protocol.cursor().bytes.saturating_sub(snapshots::summary_of(snapshot.as_ref()).bytes);
-        self.metrics.journal.bytes_since_snapshot.set(since_snapshot as i64);
+        self.local.metrics.journal.bytes_since_snapshot.set(since_snapshot as i64);
         self.journal.outlook.send_modify(|outlook| {
             let error = outlook.error.take().filter(|_| self.outage.lasts());
             *outlook = Outlook { others, snapshot, needs_snapshot: self.protocol.needs_snapshot(), error };
@@ -484,22 +458,7 @@ impl Driver {
         self.awaited_checksums.retain(|id, _| outlook.is_active(*id));
         for (id, other) in outlook.others.iter().filter(|(_, other)| other.is_active) {
             let Vitals { applied: index, checksum, .. } = vitals_of(other);
-            self.checksums.compare(Mark { index, checksum }, self.awaited_checksums.entry(*id).or_default());
+            self.local.checksums.compare(Mark { index, checksum }, self.awaited_checksums.entry(*id).or_default());
         }
-    }
-}
-
-/// Waits for the exchange that is under way, if any. Cancel safe.
-async fn replied(exchanging: &mut Option<Exchanging>) -> Result<Reply, DatabaseError> {
-    match exchanging {
-        Some(exchange) => exchange.await,
-        None => pending().await,
-    }
-}
-
-async fn until(instant: Option<Instant>) {
-    match instant {
-        Some(instant) => sleep_until(instant).await,
-        None => pending().await,
     }
 }

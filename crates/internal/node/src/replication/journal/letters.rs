@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
+use scopeguard::defer;
 use stentor_journal::Letter;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_call::Request;
@@ -23,7 +24,7 @@ use tonic::{Code, Status};
 use tracing::warn;
 
 use super::Journal;
-use super::error::{call_time, within};
+use super::error::within;
 use crate::answers;
 use crate::node::Node;
 
@@ -43,34 +44,16 @@ pub(super) struct Calls {
     waiting: Mutex<BTreeMap<u64, oneshot::Sender<Bytes>>>,
 }
 
-impl Calls {
-    fn replied(&self, letter: Letter) {
-        if let Some(caller) = self.waiting.lock().remove(&letter.number) {
-            // The caller may be gone.
-            let _ = caller.send(letter.payload);
-        }
-    }
-}
-
-/// Ends the wait for a reply when it is dropped.
-struct Waiting<'a>(&'a Calls, u64);
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.waiting.lock().remove(&self.1);
-    }
-}
-
 /// Calls another member. Fails as soon as that isn't active. Cancel safe.
 pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result<Response, Status> {
     let (calls, mut outlook) = (&journal.calls, journal.outlook.subscribe());
     let replied = async {
         let (number, (caller, mut reply)) = (calls.next.fetch_add(1, Ordering::Relaxed), oneshot::channel());
         calls.waiting.lock().insert(number, caller);
-        let _waiting = Waiting(calls, number);
-        let payload = PeerCall { request: Some(request) }.encode_to_vec().into();
-        let letter = Letter { sender: journal.member_id, number, is_reply: false, payload };
-        let mut patience = journal.election_timeout / 2;
+        defer! { calls.waiting.lock().remove(&number); }
+        let payload = PeerCall { sender: None, request: Some(request) }.encode_to_vec().into();
+        let letter = Letter { sender: journal.local.id(), number, is_reply: false, payload };
+        let mut patience = journal.local.settings.election_timeout / 2;
         loop {
             journal.outbox.send((to, letter.clone())).await.map_err(|_| EtcdError::Stopped)?;
             match timeout(patience, &mut reply).await {
@@ -92,14 +75,13 @@ pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result
 }
 
 /// Sends this member's letters, and handles those that arrive. Never returns.
-pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
+pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>, outbox: mpsc::Receiver<(u64, Letter)>) {
     let (request_queue, requests) = mpsc::channel(MAX_REQUESTS);
-    let heartbeat = node.local.settings.heartbeat_interval;
-    futures::future::join(carry(&journal, request_queue, heartbeat), answer(&node, &journal, requests)).await;
+    futures::future::join(carry(&journal, request_queue, outbox), answer(&node, &journal, requests)).await;
 }
 
-async fn carry(journal: &Journal, requests: mpsc::Sender<Letter>, heartbeat: Duration) {
-    let mut outbox = journal.unsent.lock().await;
+async fn carry(journal: &Journal, requests: mpsc::Sender<Letter>, mut outbox: mpsc::Receiver<(u64, Letter)>) {
+    let heartbeat = journal.local.settings.heartbeat_interval;
     let mut is_failing = false;
     loop {
         let awaits_replies = !journal.calls.waiting.lock().is_empty();
@@ -116,8 +98,8 @@ async fn carry(journal: &Journal, requests: mpsc::Sender<Letter>, heartbeat: Dur
         {
             outgoing.entry(receiver).or_default().extend(letter.encode_length_delimited_to_vec());
         }
-        let swap = journal.database.swap_mail(journal.member_id, outgoing);
-        match within(call_time(journal.election_timeout), swap).await {
+        let swap = journal.database.swap_mail(journal.local.id(), outgoing);
+        match within(journal.call_time(), swap).await {
             Ok(incoming) => {
                 is_failing = false;
                 incoming.into_iter().for_each(|mail| deliver(mail, &journal.calls, &requests));
@@ -134,11 +116,12 @@ async fn carry(journal: &Journal, requests: mpsc::Sender<Letter>, heartbeat: Dur
 
 fn deliver(mut mail: Bytes, calls: &Calls, requests: &mpsc::Sender<Letter>) {
     while let Ok(letter) = Letter::decode_length_delimited(&mut mail) {
-        if letter.is_reply {
-            calls.replied(letter);
-        } else {
+        if !letter.is_reply {
             // If the queue is full, the sender repeats its request.
             let _ = requests.try_send(letter);
+        } else if let Some(caller) = calls.waiting.lock().remove(&letter.number) {
+            // The caller may be gone.
+            let _ = caller.send(letter.payload);
         }
     }
 }
@@ -151,19 +134,19 @@ async fn answer(node: &Node, journal: &Journal, requests: mpsc::Receiver<Letter>
             return;
         }
         let response = match PeerCall::decode(payload).ok().and_then(|call| call.request) {
-            Some(request @ Request::HashKv(_)) => Ok(answers::answer(node, request).boxed().await),
-            Some(request) => timeout(ANSWER_TIMEOUT, answers::answer(node, request)).await,
-            None => Ok(Err(Status::unimplemented("stentor: this member doesn't know the request"))),
+            request @ Some(Request::HashKv(_)) => Ok(answers::answer(node, request).boxed().await),
+            request => timeout(ANSWER_TIMEOUT, answers::answer(node, request)).await,
         };
         under_way.lock().remove(&(sender, number));
         let reply = match response {
-            Ok(Ok(response)) => PeerReply { response: Some(response), ..PeerReply::default() },
+            Ok(Ok(reply)) => reply,
             Ok(Err(status)) => {
                 PeerReply { response: None, code: status.code().into(), message: status.message().to_owned() }
             }
             Err(_) => return,
         };
-        let reply = Letter { sender: journal.member_id, number, is_reply: true, payload: reply.encode_to_vec().into() };
+        let reply =
+            Letter { sender: journal.local.id(), number, is_reply: true, payload: reply.encode_to_vec().into() };
         // The receiver lives as long as `journal`.
         let _ = journal.outbox.send((sender, reply)).await;
     };

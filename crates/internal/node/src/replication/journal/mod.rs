@@ -18,48 +18,40 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use prost::Message as _;
 use stentor_journal::{Cursor, Database, DatabaseError, Letter, Other, Place, Snapshot};
 use stentor_mvcc::LogPosition;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
-use stentor_proto::peerpb::{Clocks, MembersRequest, Vitals};
+use stentor_proto::peerpb::{Clocks, FollowerProgress, ProgressResponse, Vitals};
 use stentor_proto::storagepb::JournalCursor;
-use stentor_raft::Follower;
 use stentor_state::Store;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
 pub use self::attach::{Attached, attach, restore};
-pub(crate) use self::driver::{Driver, join};
+pub(crate) use self::driver::join;
 pub use self::error::JournalError;
 use self::letters::Calls;
-use super::{Backend, Progress, Standing};
-use crate::clock::Clock;
+use super::{Backend, Standing};
 use crate::effects::{Effect, Subscriber};
+use crate::node::Local;
 use crate::peers::ReceivedStore;
 use crate::proposals::ProposeError;
 
 /// What the driver shares with the other tasks.
 struct Journal {
-    member_id: u64,
+    local: Arc<Local>,
     database: Arc<dyn Database>,
     /// Origin of the protocol's times.
     started: Instant,
-    clock: Arc<Clock>,
-    progress: Arc<Progress>,
     commands: mpsc::Sender<Command>,
     outlook: watch::Sender<Outlook>,
-    standing: watch::Sender<Standing>,
     calls: Calls,
     /// Letters with their receivers.
     outbox: mpsc::Sender<(u64, Letter)>,
-    /// The other end of `outbox`, which the task for letters holds while it runs.
-    unsent: Mutex<mpsc::Receiver<(u64, Letter)>>,
-    election_timeout: Duration,
 }
 
 /// What the driver has last learned from the database. It is published before the rows that came with it are applied.
@@ -113,11 +105,16 @@ impl Journal {
         self.commands.send(command).await.map_err(|_| EtcdError::Stopped)
     }
 
-    fn update_standing(&self, store: &Store) {
-        let view = store.view();
+    /// Returns the time limit of an exchange or another small call.
+    fn call_time(&self) -> Duration {
+        error::call_time(self.local.settings.election_timeout)
+    }
+
+    fn update_standing(&self) {
+        let view = self.local.view();
         // A member serves only once the list of members has it.
-        let has_begun = view.lineage().id != 0 && view.members().get(self.member_id).is_some();
-        self.standing.send_if_modified(|standing| {
+        let has_begun = view.lineage().id != 0 && view.members().get(self.local.id()).is_some();
+        self.local.standing.send_if_modified(|standing| {
             let now = Standing { has_begun, is_awaited: view.awaits_lineage(), ..*standing };
             std::mem::replace(standing, now) != now
         });
@@ -125,65 +122,59 @@ impl Journal {
 }
 
 impl Subscriber for Journal {
-    fn notify(&self, effect: Effect<'_>, store: &Store) {
+    fn notify(&self, effect: Effect<'_>, _: &Store) {
         if matches!(effect, Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced) {
-            self.update_standing(store);
+            self.update_standing();
         }
     }
 }
 
+#[tonic::async_trait]
 impl Backend for Journal {
-    fn call(&self, to: u64, request: Request) -> BoxFuture<'_, Result<Response, Status>> {
-        Box::pin(letters::call(self, to, request))
+    async fn call(&self, to: u64, request: Request) -> Result<Response, Status> {
+        letters::call(self, to, request).await
     }
 
     fn is_active(&self, id: u64) -> bool {
-        id == self.member_id || self.outlook.borrow().is_active(id)
+        id == self.local.id() || self.outlook.borrow().is_active(id)
     }
 
-    fn clocks(&self, of: u64) -> BoxFuture<'_, Option<(Clocks, Range<Instant>)>> {
-        Box::pin(async move {
-            if self.clock.origin().is_some() {
-                // Presences are less precise than letters, but cost nothing.
-                let other = self.outlook.borrow().others.get(&of).filter(|other| other.is_active)?.clone();
-                let (clocks, written) = (vitals_of(&other).clocks?, other.written?);
-                return Some((clocks, self.started + written.start..self.started + written.end));
-            }
-            let begun = Instant::now();
-            let Ok(Response::Members(answer)) = self.call(of, Request::Members(MembersRequest {})).await else {
-                return None;
-            };
-            Some((answer.clocks?, begun..Instant::now()))
-        })
+    async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)> {
+        if self.local.clock.origin().is_some() {
+            // Presences are less precise than letters, but cost nothing.
+            let other = self.outlook.borrow().others.get(&of).filter(|other| other.is_active)?.clone();
+            let (clocks, written) = (vitals_of(&other).clocks?, other.written?);
+            return Some((clocks, self.started + written.start..self.started + written.end));
+        }
+        let begun = Instant::now();
+        let answer = <dyn Backend>::members(self, of).await.ok()?;
+        Some((answer.clocks?, begun..Instant::now()))
     }
 
     fn timekeepers(&self) -> Vec<u64> {
         let outlook = self.outlook.borrow();
         let running = outlook.others.iter().filter(|(_, other)| other.is_active && !other.payload.is_empty());
-        running.map(|(id, _)| *id).chain([self.member_id]).collect()
+        running.map(|(id, _)| *id).chain([self.local.id()]).collect()
     }
 
-    fn followers(&self) -> BoxFuture<'_, Result<(u64, Vec<Follower>), EtcdError>> {
-        let committed = self.progress.committed();
+    async fn followers(&self) -> Result<ProgressResponse, EtcdError> {
+        let committed = self.local.progress.committed();
         let follower = |(id, other): (&u64, &Other)| {
             let Vitals { applied, lag_entries, .. } = vitals_of(other);
             // The presence of an active member is older than its progress.
             let matched = if other.is_active { committed.saturating_sub(lag_entries) } else { applied };
-            Follower { id: *id, matched, recent: other.is_active && !other.declines_leadership, needs_snapshot: false }
+            FollowerProgress { id: *id, matched, recent: other.is_active && !other.declines_leadership }
         };
         let followers = self.outlook.borrow().others.iter().map(follower).collect();
-        Box::pin(std::future::ready(Ok((committed, followers))))
+        Ok(ProgressResponse { committed, followers })
     }
 
-    fn transfer_leadership(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
-        Box::pin(self.send(Command::TransferLeadership(to)))
+    async fn transfer_leadership(&self, to: u64) -> Result<(), EtcdError> {
+        self.send(Command::TransferLeadership(to)).await
     }
 
-    fn decline_leadership(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            // A driver that has ended can't take over anyway.
-            let _ = self.send(Command::DeclineLeadership).await;
-        })
+    async fn decline_leadership(&self) -> Result<(), EtcdError> {
+        self.send(Command::DeclineLeadership).await
     }
 
     fn outage(&self) -> Option<String> {

@@ -22,7 +22,7 @@ use super::error::within;
 use super::{Command, Journal, JournalError, Loaded, cursor_of};
 use crate::cluster::BEFORE_FIRST;
 use crate::environment::{Environment, Stopping};
-use crate::node::{Local, Node};
+use crate::node::Local;
 use crate::peers::ReceivedStore;
 use crate::proposals::{Halt, Part};
 use crate::replication::incoming;
@@ -51,21 +51,22 @@ pub(super) fn summary_of(snapshot: Option<&Snapshot>) -> Summary {
 }
 
 /// Writes snapshots while this member leads. Never returns.
-pub(super) async fn run_writer(node: Arc<Node>, journal: Arc<Journal>) {
-    let Local { settings, environment, metrics, .. } = &*node.local;
+pub(super) async fn run_writer(journal: Arc<Journal>) {
+    let Local { settings, environment, metrics, .. } = &*journal.local;
     let (mut outlook, mut failures) = (journal.outlook.subscribe(), 0);
     // The sender lives as long as `journal`.
     while outlook.changed().await.is_ok() {
         let previous = outlook.borrow_and_update().snapshot.clone();
-        if !node.leadership.is_leader() || !is_due(&node.local, summary_of(previous.as_ref())) {
+        if !journal.local.is_leader() || !is_due(&journal.local, summary_of(previous.as_ref())) {
             continue;
         }
         // The rows after the previous snapshot stay, for members that lag or are still loading it.
         let obsolete = previous.map_or(0, |previous| previous.place.position);
-        match write(&node.local, &*journal.database).await {
+        match write(&journal.local, &*journal.database).await {
             Ok(()) => {
                 failures = 0;
                 metrics.journal.snapshots.inc();
+                // Only after publishing, so that the database always has a snapshot and all rows after it.
                 if let Err(error) = trim(&*journal.database, obsolete).await {
                     warn!(%error, "can't trim the journal: retrying after the next snapshot");
                 }
@@ -74,7 +75,7 @@ pub(super) async fn run_writer(node: Arc<Node>, journal: Arc<Journal>) {
                 failures = MAX_DOUBLINGS.min(failures + 1);
                 metrics.journal.failed_snapshots.inc();
                 warn!(%error, "can't write a snapshot: retrying later. Until then, the journal grows");
-                if node.leadership.is_leader() {
+                if journal.local.is_leader() {
                     // The pieces may be what fills the database. If this fails, the next attempt removes them.
                     let _ = start(&*journal.database, environment).await;
                 }
@@ -103,6 +104,7 @@ async fn write(local: &Local, database: &dyn Database) -> Result<(), JournalErro
     let size = reader.remaining_bytes();
     let snapshot =
         upload(database, reader, place, Summary { index, bytes, needs_bump: false }, &local.environment).await?;
+    // Checked again, since a dispute may have begun during the upload, and reading the store may have found damage.
     if local.integrity.is_disputed() || local.integrity.check().is_err() {
         return Err(JournalError::Snapshot("the data of this member is in doubt"));
     }
@@ -119,6 +121,7 @@ fn stopping(_: Stopping) -> JournalError {
 /// Starts a draft, and removes the pieces of abandoned ones. Returns its id.
 async fn start(database: &dyn Database, environment: &Environment) -> Result<u64, DatabaseError> {
     let id = (environment.random)();
+    // From now on no earlier draft can be published, so it is safe to delete its pieces.
     within(CALL_TIME, database.start_snapshot(id)).await?;
     trim(database, 0).await?;
     Ok(id)
@@ -149,6 +152,7 @@ pub(super) async fn upload(
         written.push(crc);
         reader = rest;
     }
+    // Once the rows are trimmed, the database has no other copy of this data.
     for (number, crc) in (0..).zip(&written) {
         match within(CALL_TIME, database.read_piece(id, number)).await? {
             Some(piece) if crc32c::crc32c(&piece) == *crc => {}
@@ -167,8 +171,8 @@ pub(super) async fn publish(database: &dyn Database, snapshot: Snapshot) -> Resu
 }
 
 /// Loads the newest snapshot whenever the driver needs one. Returns only if this version can't use it.
-pub(super) async fn run_loader(node: Arc<Node>, journal: Arc<Journal>, received: Arc<dyn Received>) {
-    let Local { settings, metrics, .. } = &*node.local;
+pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received>) {
+    let Local { settings, metrics, .. } = &*journal.local;
     let (mut outlook, mut failures, one_at_a_time) = (journal.outlook.subscribe(), 0, Arc::new(Semaphore::new(1)));
     loop {
         let needed = outlook.wait_for(|outlook| outlook.needs_snapshot && outlook.snapshot.is_some()).await;
@@ -176,7 +180,7 @@ pub(super) async fn run_loader(node: Arc<Node>, journal: Arc<Journal>, received:
         let Ok(permit) = one_at_a_time.clone().acquire_owned().await else { return };
         let _loading = GaugeGuard::increment(&metrics.server.snapshot_apply_in_progress);
         info!(position = snapshot.place.position, pieces = snapshot.pieces, "loading a snapshot from the database");
-        match load(&node.local, &*journal.database, &snapshot, &*received).await {
+        match load(&journal.local, &*journal.database, &snapshot, &*received).await {
             Ok((engine, cursor, applied, contradicts)) => {
                 let (done, is_done) = oneshot::channel();
                 let store = ReceivedStore::new(engine, received.clone(), permit, done);
@@ -190,7 +194,7 @@ pub(super) async fn run_loader(node: Arc<Node>, journal: Arc<Journal>, received:
             }
             Err(LoadError::TooNew(error)) => {
                 received.reject();
-                return node.replication.health.fail(Part::Store, &Halt::Store(error));
+                return journal.local.health.fail(Part::Store, &Halt::Store(error));
             }
             Err(LoadError::Failed(error)) => {
                 received.reject();

@@ -243,14 +243,14 @@ fn the_keys_of_a_lease_are_checked_once_for_each_permission() {
     store.execute(Op::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
     let attached = |key: String| PutRequest { key: key.into(), lease: 1, ..Default::default() };
     for n in 0..500 {
-        store.put(attached(format!("a{n}"))).unwrap();
-        store.put(attached(format!("c{n}"))).unwrap();
+        store.execute(Op::Put(attached(format!("a{n}")))).unwrap();
+        store.execute(Op::Put(attached(format!("c{n}")))).unwrap();
     }
     let put = |n| RequestOp { request: Some(request_op::Request::RequestPut(attached(format!("a{n}")))) };
     let txn = TxnRequest { success: (0..100).map(put).collect(), ..Default::default() };
     let check = || store.view().authorize(&user("alice"), &Request::Txn(&txn));
     let (allowed, done) = work::measure(check);
     assert!(allowed.is_ok() && done < 200 * work::KEY, "{allowed:?} after {done} units");
-    store.put(attached("b".to_owned())).unwrap();
+    store.execute(Op::Put(attached("b".to_owned()))).unwrap();
     assert_eq!(check(), Err(EtcdError::PermissionDenied));
 }

@@ -139,7 +139,9 @@ fn begin(random: &mut StdRng) -> (Store, Granted) {
     }
     for key in KEYS {
         let lease = any(random, &LEASES);
-        store.put(PutRequest { key: key.into(), value: "old".into(), lease, ..Default::default() }).unwrap();
+        store
+            .execute(Op::Put(PutRequest { key: key.into(), value: "old".into(), lease, ..Default::default() }))
+            .unwrap();
     }
     let mut granted = Vec::new();
     for _ in 0..random.random_range(0..6) {

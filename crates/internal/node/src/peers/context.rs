@@ -6,17 +6,11 @@ use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Sender;
-use stentor_proto::storagepb::Identity;
-use stentor_state::Store;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::event::Event;
 use super::lineage::{self, Refusals};
-use crate::cluster;
-use crate::environment::Environment;
-use crate::integrity::Integrity;
-use crate::metrics::Metrics;
-use crate::replication::Checksums;
+use crate::node::Local;
 
 /// Message that tells a member of its removal.
 pub(crate) const REMOVED: &str = "stentor: this member was removed from the cluster";
@@ -27,28 +21,11 @@ const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum pause before the transfer of a store is repeated.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// Dependencies of the links.
-pub(crate) struct Parts {
-    pub(crate) identity: Identity,
-    pub(crate) store: Arc<Store>,
-    pub(crate) checksums: Arc<Checksums>,
-    pub(crate) integrity: Arc<Integrity>,
+/// State shared by all links.
+pub(crate) struct LinkContext {
+    pub(super) local: Arc<Local>,
     /// Queue of the driver.
     pub(crate) events: mpsc::Sender<Event>,
-    /// Set when the store or another member reports that this one was removed.
-    pub(crate) removed: watch::Sender<bool>,
-    /// Result of [`held_in_log`](super::held_in_log) at the start.
-    pub(crate) held_in_log: BTreeMap<u64, u64>,
-    pub(crate) heartbeat: Duration,
-    /// Maximum time for the leader to commit an entry.
-    pub(crate) time_limit: Duration,
-    pub(crate) environment: Environment,
-    pub(crate) metrics: Metrics,
-}
-
-/// State shared by all links.
-pub(super) struct Shared {
-    pub(super) parts: Parts,
     pub(super) refusals: Refusals,
     /// Number of snapshots in a row that each member has not received.
     pub(super) failed_transfers: parking_lot::Mutex<BTreeMap<u64, u32>>,
@@ -56,24 +33,24 @@ pub(super) struct Shared {
     pub(super) doubts: watch::Sender<()>,
 }
 
-impl Shared {
+impl LinkContext {
     /// Returns the sender identity for messages to `to`.
     pub(super) fn sender(&self, to: u64) -> Sender {
-        let identity = &self.parts.identity;
-        let lineage = Some(lineage::describe(&self.parts.store.view(), to));
+        let identity = &self.local.identity;
+        let lineage = Some(lineage::describe(&self.local.view(), to));
         Sender { cluster_id: identity.cluster_id, member_id: identity.member_id, to, lineage }
     }
 
-    /// Sends an event to the driver, and waits for its answer.
-    pub(super) async fn ask<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<T, EtcdError> {
-        let (answer, answered) = oneshot::channel();
-        self.parts.events.send(event(answer)).await.map_err(|_| EtcdError::Stopped)?;
-        answered.await.map_err(|_| EtcdError::Stopped)
+    /// Sends an event to the driver.
+    pub(crate) async fn send(&self, event: Event) -> Result<(), EtcdError> {
+        self.events.send(event).await.map_err(|_| EtcdError::Stopped)
     }
 
-    /// Returns the name and the id of a member for log lines.
-    pub(super) fn name_of(&self, id: u64) -> String {
-        cluster::name_of(&self.parts.store.view(), id)
+    /// Sends an event to the driver, and waits for its answer.
+    pub(crate) async fn ask<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<T, EtcdError> {
+        let (answer, answered) = oneshot::channel();
+        self.send(event(answer)).await?;
+        answered.await.map_err(|_| EtcdError::Stopped)
     }
 
     /// Returns the pause after a failed transfer of a store, given the number of failures before it.
@@ -82,6 +59,6 @@ impl Shared {
     }
 
     pub(super) fn pause(&self) -> Duration {
-        self.parts.heartbeat.max(MIN_PAUSE)
+        self.local.settings.heartbeat_interval.max(MIN_PAUSE)
     }
 }
