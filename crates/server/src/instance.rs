@@ -48,7 +48,7 @@ impl Instance {
         metrics: Metrics,
     ) -> Result<Instance, MemberError> {
         let stop = CancellationToken::new();
-        let member = Member::start_from(origin, config, environment, metrics.clone(), &stop);
+        let member = Member::start(origin, config, environment, metrics.clone(), &stop);
         // Some of its tasks may have started.
         let member = member.inspect_err(|_| stop.cancel())?;
         let clients = Server::new(config.client_transport(), metrics.transport.clone(), member.serving());

@@ -123,21 +123,7 @@ impl Member {
     /// Opens the store and the log, and starts the background tasks, which run until `stop`. Call this in the runtime
     /// that serves the member. [`stentor_transport::Server::serve`] accepts its connections, and
     /// [`Member::set_serving`] announces that clients are served.
-    ///
-    /// # Errors
-    /// Returns a [`MemberError`] if the member can't be started.
-    pub fn start(
-        storage: impl Into<Storage>,
-        config: &Config,
-        environment: Environment,
-        metrics: Metrics,
-        stop: &CancellationToken,
-    ) -> Result<Member, MemberError> {
-        Member::start_from(Origin::Raft { storage: storage.into(), joined: None }, config, environment, metrics, stop)
-    }
-
-    /// Like [`Member::start`], for any kind of member.
-    pub(crate) fn start_from(
+    pub(crate) fn start(
         origin: Origin<'_>,
         config: &Config,
         environment: Environment,

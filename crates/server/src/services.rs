@@ -104,16 +104,15 @@ mod tests {
 
     use super::*;
     use crate::config::{self, Command};
-    use crate::member::Member;
+    use crate::instance::Instance;
 
     #[tokio::test(start_paused = true)]
     async fn every_method_of_the_table_has_a_route() {
         let Command::Run { config, .. } = config::load([], []).unwrap() else { panic!("no flags mean to run") };
         let engine = Arc::new(MemoryEngine::open(&Disk::new()).unwrap());
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
-        let stop = CancellationToken::new();
-        let member = Member::start(engine, &config, environment, Metrics::new(config.metrics), &stop).unwrap();
-        let routes = member.routes.clone();
+        let instance = Instance::new(engine.into(), &config, environment).unwrap();
+        let routes = instance.member.routes.clone();
         let is_routed = async |path: &str| {
             let request = Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();
             let response = routes.clone().into_axum_router().oneshot(request).await.unwrap();
@@ -125,7 +124,6 @@ mod tests {
         for method in METHODS {
             assert!(is_routed(method.path).await, "{} has no route", method.path);
         }
-        stop.cancel();
-        member.ended().await;
+        instance.stop_within(std::time::Duration::ZERO).await;
     }
 }

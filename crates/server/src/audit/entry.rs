@@ -83,12 +83,6 @@ impl Entry {
         }
     }
 
-    #[cfg(test)]
-    pub(super) fn of_put(address: u8, connection: u64) -> Entry {
-        let client = ClientId::new(([10, 0, 0, address], 1).into(), connection);
-        Entry { client, ..Entry::new(super::audited("/etcdserverpb.KV/Put").unwrap(), &Extensions::new(), None) }
-    }
-
     /// Returns the approximate memory used by the entry, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Entry>() + self.request.len()
@@ -216,6 +210,16 @@ mod tests {
 
     fn framed(message: &[u8]) -> Vec<u8> {
         [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat()
+    }
+
+    impl Entry {
+        pub(in crate::audit) fn of_put(address: u8, connection: u64) -> Entry {
+            let client = ClientId::new(([10, 0, 0, address], 1).into(), connection);
+            Entry {
+                client,
+                ..Entry::new(crate::audit::audited("/etcdserverpb.KV/Put").unwrap(), &Extensions::new(), None)
+            }
+        }
     }
 
     #[test]

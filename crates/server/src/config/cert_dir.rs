@@ -130,8 +130,8 @@ fn refuse(why: String) -> ConfigError {
     ConfigError::Refused(format!("--stentor-cert-dir: {why}"))
 }
 
-#[cfg(test)]
 #[cfg(feature = "tls")]
+#[cfg(test)]
 mod tests {
     use stentor_harness::ca::Authority;
     use stentor_transport::tls_config::Allowed;

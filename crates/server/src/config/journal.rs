@@ -202,8 +202,8 @@ fn usage(message: &str) -> ConfigError {
     ConfigError::Usage(message.to_owned())
 }
 
-#[cfg(test)]
 #[cfg(feature = "postgres")]
+#[cfg(test)]
 mod tests {
     use super::super::tests::{error, ok, run, run_file};
     use super::super::{Command, JournalCommand, load};

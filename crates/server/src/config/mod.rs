@@ -22,8 +22,6 @@ mod log_rotation;
 mod memory;
 mod node;
 mod quota;
-#[cfg(test)]
-mod reference;
 pub(crate) mod relay;
 mod secrets;
 mod snapshots;

@@ -1,5 +1,7 @@
 //! Tests of the command line, the environment and the configuration file.
 
+mod reference;
+
 use std::io::Write as _;
 
 use super::*;

@@ -3,9 +3,6 @@
 mod audit;
 mod prefixes;
 mod process;
-#[cfg(test)]
-#[cfg(target_os = "linux")]
-mod reference;
 mod snapshots;
 mod text;
 mod watch;
@@ -129,6 +126,9 @@ fn versions(registry: &mut Registry) {
 
 #[cfg(test)]
 mod tests {
+    #[cfg(target_os = "linux")]
+    mod reference;
+
     use super::*;
 
     /// Returns the lines of one metric, with their labels.

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use super::args::{ETCD, STENTOR, flag_of_variable, variable};
-use super::flags::{Effect, FLAGS, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL};
-use super::help::title;
+use crate::config::args::{ETCD, STENTOR, flag_of_variable, variable};
+use crate::config::flags::{Effect, FLAGS, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL};
+use crate::config::help::title;
 
 const INTRODUCTION: &str = "\
 # Flags of the server
