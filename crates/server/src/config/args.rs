@@ -1,7 +1,7 @@
 //! The command line and the environment.
 
 use super::error::ConfigError;
-use super::flags::{FLAGS, Flag, Kind, OWN_PREFIX, did_you_mean, find};
+use super::flags::{Flag, Kind, did_you_mean, find};
 use super::values::{Values, parse_bool};
 
 /// Action requested by the command line.
@@ -93,11 +93,12 @@ pub(crate) fn read_env(
             env.iter().filter(|(name, value)| name.starts_with(prefix) && !value.is_empty()).collect();
         found.sort();
         for (name, value) in found {
-            match flag_of_variable(name, prefix) {
+            let flag_name = name.trim_start_matches(prefix).to_ascii_lowercase().replace('_', "-");
+            match find(&flag_name).filter(|flag| prefix == STENTOR || !flag.is_own()) {
                 Some(flag) => values.set(flag, value.clone(), name)?,
-                None if matches!(name.as_str(), "ETCD_UNSUPPORTED_ARCH") => {}
+                None if name == "ETCD_UNSUPPORTED_ARCH" => {}
                 None => {
-                    let meant = did_you_mean(&flag_name(name, prefix), |flag| variable(flag, prefix));
+                    let meant = did_you_mean(&flag_name, |flag| variable(flag, prefix));
                     unknown.push(format!("unrecognized environment variable {name}{meant}"));
                 }
             }
@@ -106,24 +107,8 @@ pub(crate) fn read_env(
     Ok(unknown)
 }
 
-/// Returns the name of the flag that a variable stands for.
-fn flag_name(variable: &str, prefix: &str) -> String {
-    variable.trim_start_matches(prefix).to_ascii_lowercase().replace('_', "-")
-}
-
 /// Returns the name of the variable that stands for a flag.
 pub(super) fn variable(flag: &str, prefix: &str) -> String {
-    let (prefix, name) = flag.strip_prefix(OWN_PREFIX).map_or((prefix, flag), |own| (STENTOR, own));
-    format!("{prefix}{}", name.to_ascii_uppercase().replace('-', "_"))
-}
-
-pub(super) fn flag_of_variable(name: &str, prefix: &str) -> Option<&'static Flag> {
-    let rest = flag_name(name, prefix);
-    if prefix == STENTOR {
-        let own = format!("{OWN_PREFIX}{rest}");
-        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == own) {
-            return Some(flag);
-        }
-    }
-    find(&rest).filter(|flag| !flag.is_own() || (prefix == STENTOR && !flag.name.starts_with(OWN_PREFIX)))
+    let prefix = if find(flag).is_some_and(Flag::is_own) { STENTOR } else { prefix };
+    format!("{prefix}{}", flag.to_ascii_uppercase().replace('-', "_"))
 }

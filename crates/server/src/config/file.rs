@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::error::ConfigError;
-use super::flags::{Flag, Group, Kind, OWN_PREFIX, did_you_mean, find};
+use super::flags::{Flag, Group, Kind, did_you_mean, find, is_misspelled_own};
 use super::values::Values;
 
 const CLIENT_TLS: &str = "client-transport-security";
@@ -54,8 +54,8 @@ pub(crate) fn read_file(text: &str, path: &str, values: &mut Values) -> Result<V
             None if !section.is_empty() => {
                 warnings.push(format!("{path}: unknown key {key:?} in {section} is ignored"))
             }
-            // No file for etcd has such a key, so it is misspelled.
-            None if key.starts_with(OWN_PREFIX) => {
+            // No file for etcd has such a key, and ignoring it could turn off TLS or backups.
+            None if is_misspelled_own(&key) => {
                 return Err(usage(format!("{key:?} is not a valid setting{}", did_you_mean(&key, str::to_owned))));
             }
             None => {

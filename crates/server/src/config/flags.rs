@@ -2,7 +2,7 @@
 
 use Effect::{Acts, Ignored, Unsafe};
 use Group::{
-    Auth, Clustering, Features, Journal, Logging, Member, Monitoring, Relaying, Security, Tracing,
+    Auth, Clustering, Features, Journal, Logging, Member, Monitoring, Own, Relaying, Security, Tracing,
     Unsafe as UnsafeGroup,
 };
 use Kind::{Bool, Duration, Float, Int, Limit, Millis, Seconds, Size, Text, Uint, Urls};
@@ -70,14 +70,12 @@ pub(crate) struct Flag {
 }
 
 impl Flag {
-    /// Returns whether the flag is specific to Stentor, so that it has no `ETCD_` variable.
+    /// Returns whether the flag is specific to Stentor, so that it has no `ETCD_` variable: scripts around etcd may
+    /// use names such as `ETCD_PREFIX` for their own purposes.
     pub(crate) fn is_own(&self) -> bool {
         matches!(self.group, Group::Own | Group::Journal | Group::Relaying)
     }
 }
-
-/// Prefix of flags that are specific to Stentor.
-pub(crate) const OWN_PREFIX: &str = "stentor-";
 
 /// Prefix that some flags have in older versions of etcd.
 const EXPERIMENTAL_PREFIX: &str = "experimental-";
@@ -117,6 +115,11 @@ pub(crate) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == today)
 }
 
+/// Returns whether an unknown name differs from one of Stentor's own flags only by a typing error.
+pub(super) fn is_misspelled_own(name: &str) -> bool {
+    FLAGS.iter().any(|flag| flag.is_own() && strsim::normalized_damerau_levenshtein(name, flag.name) > 0.8)
+}
+
 /// Returns the end of a message about an unknown name: a suggestion, if a flag has a similar name.
 ///
 /// `spell` formats the name of a flag like the unknown name.
@@ -124,10 +127,7 @@ pub(crate) fn did_you_mean(name: &str, spell: impl Fn(&str) -> String) -> String
     /// Minimum similarity of names for a suggestion, from 0 to 1. A single extra, missing or swapped letter is above
     /// it, different words are below.
     const SIMILAR: f64 = 0.85;
-    let similarities = FLAGS.iter().map(|flag| {
-        let short = flag.name.strip_prefix(OWN_PREFIX).unwrap_or(flag.name);
-        (strsim::jaro(name, flag.name).max(strsim::jaro(name, short)), flag.name)
-    });
+    let similarities = FLAGS.iter().map(|flag| (strsim::jaro(name, flag.name), flag.name));
     match similarities.max_by(|a, b| a.0.total_cmp(&b.0)) {
         Some((similarity, meant)) if similarity > SIMILAR => format!("; did you mean {}?", spell(meant)),
         _ => String::new(),
@@ -203,7 +203,6 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Clustering, Unsafe, Text, "discovery-srv", "", "Domain whose DNS SRV records list the initial members"),
     row(Clustering, Ignored, Text, "discovery-srv-name", "", "Suffix of the SRV service name"),
     row(Clustering, Acts, Bool, "strict-reconfig-check", "true", "Refuse membership changes that could cost the cluster its quorum"),
-    row(Clustering, Acts, Bool, "stentor-learner-serves", "false", "Let learners serve watches and RangeStream, in addition to serializable reads"),
     row(Clustering, Ignored, Bool, "pre-vote", "true", "Run a pre-vote before each election; always enabled"),
     row(Clustering, Acts, Uint, "max-learners", "1", "Maximum number of learners in the cluster"),
     row(Clustering, Acts, Text, "auto-compaction-retention", "0", "History to keep: a duration, or hours without a unit; with mode 'revision', a number of revisions; 0 to disable"),
@@ -263,11 +262,6 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Logging, Acts, Text, "log-format", "json", "Log format: 'json', or 'console' for human-readable text"),
     row(Logging, Acts, Bool, "enable-log-rotation", "false", "Start a new log file when the current one reaches its maximum size"),
     row(Logging, Acts, Text, "log-rotation-config-json", log_rotation::DEFAULT, "Log rotation settings: maxsize in megabytes, maxage in days and maxbackups (0 for no limit), localtime in file names, compress with gzip"),
-    row(Logging, Acts, Text, "audit-log", "", "File that records each write, login and refused call as a line of JSON; disabled by default"),
-    row(Logging, Acts, Bool, "audit-log-reads", "false", "Also record reads and watches in the audit log"),
-    row(Logging, Acts, Bool, "audit-log-required", "false", "Refuse writes while the audit log can't be written"),
-    row(Logging, Acts, Text, "audit-log-prefixes", "", "Comma-separated key prefixes to which the audit log is limited; write a comma as %2C"),
-    row(Logging, Acts, Text, "audit-log-rotation-config-json", "", "Rotation of the audit log; the settings of other log files by default"),
     row(Logging, Ignored, Text, "log-package-levels", "", "Log levels by package (etcd 3.4)"),
     row(Logging, Ignored, Bool, "debug", "false", "Enable debug logging (etcd 3.4); use --log-level=debug"),
 
@@ -307,24 +301,30 @@ pub(crate) const FLAGS: &[Flag] = &[
     row(Relaying, Acts, Text, "source-user", "", "User at --source, who needs read permission for the copied keys"),
     row(Relaying, Acts, Text, "source-password-file", "", "File with the password of --source-user"),
 
-    row(Group::Own, Acts, Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 7d; 0 keeps none and removes what was kept. Not for relays"),
-    row(Group::Own, Acts, Size, "history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first"),
-    row(Group::Own, Acts, Text, "prefix-metrics", "", "Export size, writes and watchers of the 20 largest prefixes below this one, such as /registry/; /metrics then shows their names to anyone"),
-    row(Group::Own, Acts, Bool, "ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway"),
-    row(Group::Own, Acts, Bool, "ui-write", "false", "Let the web console change keys. Prevents only accidents: permissions are what protects data"),
-    row(Group::Own, Acts, Bool, "stentor-auto-repair", "true", "Move damaged data aside and get it from the other members, instead of exiting with status 1"),
-    row(Group::Own, Acts, Size, "stentor-cache-bytes", "0", "Maximum memory for caching key-value pairs, in bytes: half for pairs read individually, half for lists. 0 for 1/32 of the memory, at most 256 MiB"),
-    row(Group::Own, Acts, Text, "stentor-cert-dir", "", "Directory with ca.crt, tls.crt and tls.key, for mutual TLS with clients and members. The name and the URLs of this member then default to its entry in --initial-cluster, and it listens on all addresses"),
-    row(Group::Own, Acts, Text, "stentor-cluster-id", "", "ID of a new cluster, in decimal or as 0x...; by default random for a single node, otherwise derived from its members"),
-    row(Group::Own, Acts, Bool, "stentor-keep-log", "false", "Never truncate the write-ahead log, so that `stentorctl log dump` shows all entries. It grows without limit"),
-    row(Group::Own, Acts, Size, "stentor-max-answer-bytes", "0", "Maximum total size of large responses in progress, in bytes; further large reads wait. 0 for 1/8 of the memory, at most 512 MiB"),
-    row(Group::Own, Acts, Size, "stentor-max-buffer-bytes", "0", "Maximum total size of unanswered requests and unread responses, in bytes, and at least 16 times the largest request; further uploads wait, and clients that don't read are disconnected. 0 for 1/8 of the memory, at most 1 GiB"),
-    row(Group::Own, Acts, Text, "stentor-member-id", "", "Member ID of a new single node, in decimal or as 0x...; random by default"),
-    row(Group::Own, Acts, Bool, "stentor-read-only-after-disk-failure", "false", "Keep serving reads after a permanent disk failure, instead of exiting with status 1"),
-    row(Group::Own, Acts, Duration, "stentor-slow-watcher-time", "10s", "Log and count a watcher as slow if it is behind for longer than this; 0 to disable"),
-    row(Group::Own, Acts, Text, "stentor-snapshot-dir", "", "Directory for scheduled snapshots, outside of --data-dir; none are taken without it. Members can share one"),
-    row(Group::Own, Acts, Duration, "stentor-snapshot-interval", "1d", "Time between scheduled snapshots. They are taken at its multiples in UTC: at midnight for 1d"),
-    row(Group::Own, Acts, Uint, "stentor-snapshot-retention", "7", "Number of scheduled snapshots of this member that are kept; 0 keeps all"),
+    row(Own, Acts, Text, "audit-log", "", "File that records each write, login and refused call as a line of JSON; disabled by default"),
+    row(Own, Acts, Bool, "audit-log-reads", "false", "Also record reads and watches in the audit log"),
+    row(Own, Acts, Bool, "audit-log-required", "false", "Refuse writes while the audit log can't be written"),
+    row(Own, Acts, Text, "audit-log-prefixes", "", "Comma-separated key prefixes to which the audit log is limited; write a comma as %2C"),
+    row(Own, Acts, Text, "audit-log-rotation-config-json", "", "Rotation of the audit log; the settings of other log files by default"),
+    row(Own, Acts, Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 7d; 0 keeps none and removes what was kept. Not for relays"),
+    row(Own, Acts, Size, "history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first"),
+    row(Own, Acts, Text, "prefix-metrics", "", "Export size, writes and watchers of the 20 largest prefixes below this one, such as /registry/; /metrics then shows their names to anyone"),
+    row(Own, Acts, Bool, "ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway"),
+    row(Own, Acts, Bool, "ui-write", "false", "Let the web console change keys. Prevents only accidents: permissions are what protects data"),
+    row(Own, Acts, Bool, "stentor-auto-repair", "true", "Move damaged data aside and get it from the other members, instead of exiting with status 1"),
+    row(Own, Acts, Size, "stentor-cache-bytes", "0", "Maximum memory for caching key-value pairs, in bytes: half for pairs read individually, half for lists. 0 for 1/32 of the memory, at most 256 MiB"),
+    row(Own, Acts, Text, "stentor-cert-dir", "", "Directory with ca.crt, tls.crt and tls.key, for mutual TLS with clients and members. The name and the URLs of this member then default to its entry in --initial-cluster, and it listens on all addresses"),
+    row(Own, Acts, Text, "stentor-cluster-id", "", "ID of a new cluster, in decimal or as 0x...; by default random for a single node, otherwise derived from its members"),
+    row(Own, Acts, Bool, "stentor-keep-log", "false", "Never truncate the write-ahead log, so that `stentorctl log dump` shows all entries. It grows without limit"),
+    row(Own, Acts, Bool, "stentor-learner-serves", "false", "Let learners serve watches and RangeStream, in addition to serializable reads"),
+    row(Own, Acts, Size, "stentor-max-answer-bytes", "0", "Maximum total size of large responses in progress, in bytes; further large reads wait. 0 for 1/8 of the memory, at most 512 MiB"),
+    row(Own, Acts, Size, "stentor-max-buffer-bytes", "0", "Maximum total size of unanswered requests and unread responses, in bytes, and at least 16 times the largest request; further uploads wait, and clients that don't read are disconnected. 0 for 1/8 of the memory, at most 1 GiB"),
+    row(Own, Acts, Text, "stentor-member-id", "", "Member ID of a new single node, in decimal or as 0x...; random by default"),
+    row(Own, Acts, Bool, "stentor-read-only-after-disk-failure", "false", "Keep serving reads after a permanent disk failure, instead of exiting with status 1"),
+    row(Own, Acts, Duration, "stentor-slow-watcher-time", "10s", "Log and count a watcher as slow if it is behind for longer than this; 0 to disable"),
+    row(Own, Acts, Text, "stentor-snapshot-dir", "", "Directory for scheduled snapshots, outside of --data-dir; none are taken without it. Members can share one"),
+    row(Own, Acts, Duration, "stentor-snapshot-interval", "1d", "Time between scheduled snapshots. They are taken at its multiples in UTC: at midnight for 1d"),
+    row(Own, Acts, Uint, "stentor-snapshot-retention", "7", "Number of scheduled snapshots of this member that are kept; 0 keeps all"),
 ];
 
 /// Feature gate that enables all features that etcd calls alpha, which are disabled by default.

@@ -51,7 +51,7 @@ pub(crate) fn text() -> String {
          stentor journal list|restore|delete --journal=URL [FLAGS]\n\n\
          An etcd-compatible key-value store that puts Watch first. To try it, run `stentor demo`.\n\n\
          Write flags as --name=value, --name value, or with a single dash. If a flag is repeated, the last\n\
-         value is used. Each flag can also be set by an environment variable, as STENTOR_NAME or ETCD_NAME.\n\
+         value is used. Each flag has an environment variable STENTOR_NAME, and etcd's flags also ETCD_NAME.\n\
          Flags take precedence over STENTOR_ variables, and these over ETCD_ variables. With --config-file,\n\
          only the file and STENTOR_ variables are used. Sizes and times take units: 8GB, 8GiB, 100ms, 7d.\n\n\
          Flags marked 'no effect' are accepted for compatibility with etcd. Flags marked 'not supported'\n\

@@ -327,6 +327,15 @@ fn flags_override_stentor_and_etcd_variables() {
 }
 
 #[test]
+fn own_flags_have_only_stentor_variables() {
+    assert!(flags::FLAGS.iter().all(|flag| !flag.name.starts_with("stentor")));
+    assert!(run(&[], &[("STENTOR_AUDIT_LOG", "a")]).unwrap().0.audit.is_some());
+    let (config, warnings) = run(&[], &[("ETCD_SNAPSHOT_DIR", "a")]).unwrap();
+    assert!(config.snapshots.is_none());
+    assert!(warnings[0].ends_with("; did you mean STENTOR_SNAPSHOT_DIR?"), "{warnings:?}");
+}
+
+#[test]
 fn unknown_variables_only_warn() {
     let env = [("ETCD_NO_SUCH", "1"), ("STENTOR_SERVICE_HOST", "10.0.0.1"), ("ETCDCTL_API", "3"), ("HOME", "")];
     let (_, warnings) = run(&[], &env).unwrap();

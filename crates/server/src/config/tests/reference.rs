@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::config::args::{ETCD, STENTOR, flag_of_variable, variable};
+use crate::config::args::{ETCD, variable};
 use crate::config::flags::{Effect, FLAGS, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL};
 use crate::config::help::title;
 
@@ -28,11 +28,7 @@ These are all flags of `stentor` and `stentor relay`, apart from `--help`, `--ve
 
 fn row(flag: &Flag) -> String {
     let Flag { name, default, help, .. } = flag;
-    let accepted = |prefix| {
-        let variable = variable(name, prefix);
-        (variable.starts_with(prefix) && flag_of_variable(&variable, prefix)?.name == *name).then_some(variable)
-    };
-    let variable = accepted(ETCD).or_else(|| accepted(STENTOR)).expect("every flag has a variable");
+    let variable = variable(name, ETCD);
     let value = match flag.kind {
         Kind::Bool => "boolean",
         Kind::Int | Kind::Uint | Kind::Float => "number",
