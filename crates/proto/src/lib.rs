@@ -10,6 +10,9 @@
 // Show required features on docs.rs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod durable;
 mod duration;
 mod error;
 #[cfg(feature = "internal")]

@@ -172,7 +172,7 @@ fn log_files(config: &Config, warnings: &mut Vec<String>) -> Checked {
         _ => None,
     });
     for file in outputs.chain(config.audit.as_ref().map(|audit| &audit.path)) {
-        let directory = file.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+        let directory = stentor_proto::durable::parent(file);
         if file.is_dir() || !directory.is_dir() {
             return Err(format!("can't write to {}: it must be a file in an existing directory", file.display()).into());
         }

@@ -8,7 +8,6 @@ mod cache;
 mod contents;
 pub(crate) mod copy;
 mod error;
-mod files;
 mod history;
 mod member_file;
 mod owner;
@@ -29,6 +28,7 @@ use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::snapshot::Uncached;
 use stentor_node::{Damage, Joined, Node, Storage, begin_restored};
+use stentor_proto::durable;
 use stentor_proto::snapshot::{BLOCK, HASH, read_restore};
 use stentor_proto::storagepb::Identity;
 use stentor_raft::log::SystemDisk;
@@ -39,13 +39,14 @@ use tracing::{info, warn};
 pub(crate) use self::cache::Cache;
 pub(crate) use self::contents::Contents;
 pub(crate) use self::error::{DataDirError, Fault};
-use self::files::{create_private, sync};
 pub(crate) use self::member_file::Ownership;
 use self::member_file::{Found, Id, MemberFile};
 #[cfg(all(feature = "binary", feature = "postgres"))]
 pub(crate) use self::restorable::Restorable;
+use self::stores::IfMissing;
 pub(crate) use self::temporary::Temporary;
 use crate::config::tls::OWN_DIRECTORY;
+use crate::files::{self, create_private};
 use crate::private;
 
 /// Name of the log's directory within the data directory, unless `--wal-dir` is set.
@@ -83,7 +84,7 @@ impl DataDir {
         // Refuse a directory of etcd or of a newer version before creating any file in it.
         Contents::of(path, log_path)?;
         let failed = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log_path]);
-        let lock = create_private(path).and_then(|()| files::lock(&path.join(LOCK))).map_err(failed(path))?;
+        let lock = lock(path).map_err(failed(path))?;
         let log = create_private(log_path).and_then(|()| SystemDisk::new(log_path, path)).map_err(failed(log_path))?;
         private::protect(path, holds_data);
         private::protect(log_path, holds_data);
@@ -114,7 +115,8 @@ impl DataDir {
             Found::Missing => warn!("the file `member` is missing: writing it again if the store and the log agree"),
             _ => {}
         }
-        let (engine, received) = stores::open(&self.path, contents.needs_store(), stores::options(cache_bytes))?;
+        let if_missing = if contents.needs_store() { IfMissing::Fail } else { IfMissing::Create };
+        let (engine, received) = stores::open(&self.path, if_missing, stores::options(cache_bytes))?;
         match (contents.ownership(), stentor_state::identity(&*engine)?) {
             (Some(named), Some(stored)) => compare(named, &stored)?,
             (Some(named), None) if named.log_id.is_some() => return Err(Fault::StoreEmpty.into()),
@@ -181,7 +183,7 @@ impl DataDir {
         if file.damage.is_some() {
             return Ok(file.member);
         }
-        let stored = stores::open(&self.path, true, stores::options(0))
+        let stored = stores::open(&self.path, IfMissing::Fail, stores::options(0))
             .ok()
             .and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
         Ok(match (file.member, stored) {
@@ -199,16 +201,14 @@ impl DataDir {
 
     /// Returns whether a store or the archive is still open, in any process.
     pub(crate) fn is_open(&self) -> Result<bool, DataDirError> {
-        let parts = aside::parts(&self.path).map_err(|cause| self.failed(cause))?;
-        Ok(parts.iter().any(|name| stores::is_open(&self.path.join(name))))
+        aside::is_any_open(&self.path).map_err(|cause| self.failed(cause))
     }
 
     /// Returns how many bytes the disk lacks for a second store of the same size, as far as that is known.
     pub(crate) fn missing_space(&self) -> Option<u64> {
         let files = fs::read_dir(stores::present(&self.path).ok()?).ok()?;
         let needed: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
-        let disk = rustix::fs::statvfs(&self.path).ok()?;
-        needed.checked_sub(disk.f_bavail.saturating_mul(disk.f_frsize)).filter(|bytes| *bytes > 0)
+        needed.checked_sub(files::free_bytes(&self.path)?).filter(|bytes| *bytes > 0)
     }
 
     /// Moves the data into a new folder, after the member was allowed to rejoin its cluster. Returns the folder, unless
@@ -255,12 +255,21 @@ impl DataDir {
             let source = if is_untouched { &file } else { &taken };
             build(path, source, &restoring)?;
             // The order matters: a store next to a snapshot with its original name is unrelated to it.
-            fs::rename(source, &taken).and_then(|()| sync(path)).map_err(failed)?;
-            fs::rename(&restoring, path.join(STORE)).and_then(|()| sync(path)).map_err(failed)?;
+            durable::rename(source, &taken).map_err(failed)?;
+            durable::rename(&restoring, &path.join(STORE)).map_err(failed)?;
         }
         self.write(&MemberFile::default())?;
-        fs::remove_file(&taken).and_then(|()| sync(path)).map_err(failed)
+        fs::remove_file(&taken).and_then(|()| durable::sync(path)).map_err(failed)
     }
+}
+
+/// Creates a data directory if it is missing, and locks it until the result is dropped. Fails with
+/// [`io::ErrorKind::WouldBlock`] if it is locked.
+fn lock(path: &Path) -> io::Result<File> {
+    create_private(path)?;
+    let file = File::options().write(true).create(true).truncate(false).open(path.join(LOCK))?;
+    file.try_lock()?;
+    Ok(file)
 }
 
 /// Returns whether an entry of a data directory or a log directory belongs to the server, and may hold secrets.
@@ -304,9 +313,14 @@ pub(crate) fn keep_etcd_out(path: &Path) -> Result<(), DataDirError> {
 
 /// Returns whether the data contains a membership; false if it can't be read. Changes nothing.
 pub(crate) fn knows_members(path: &Path, log_path: &Path) -> bool {
-    let restore = File::open(path.join(SNAPSHOT)).ok().and_then(|mut file| read_restore(&mut file).ok()?);
-    restore.is_some_and(|restore| !restore.members.is_empty())
+    snapshot_has_members(path).unwrap_or(false)
         || Contents::of(path, log_path).is_ok_and(|contents| contents.ownership().is_some())
+}
+
+/// Returns whether the snapshot in a directory was restored with `--initial-cluster`.
+fn snapshot_has_members(path: &Path) -> io::Result<bool> {
+    let restore = read_restore(&mut File::open(path.join(SNAPSHOT))?);
+    Ok(matches!(restore, Ok(Some(restore)) if !restore.members.is_empty()))
 }
 
 /// Returns whether a store is empty and belongs to no cluster. A restored snapshot counts as data.
@@ -325,7 +339,7 @@ pub(crate) fn awaits_repair(storage: &Storage) -> Result<bool, DataDirError> {
 /// Restores the snapshot `source` to the directory `restoring`, and syncs it to disk.
 fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirError> {
     let failed = |cause| DataDirError::io(path, cause);
-    files::unless_missing(fs::remove_dir_all(restoring)).map_err(failed)?;
+    files::remove_all(restoring).map_err(failed)?;
     let file = File::open(source).map_err(failed)?;
     let mut source = BufReader::with_capacity(1 << 20, Uncached::new(&file));
     let unreadable = |cause| DataDirError::Restore { path: path.to_path_buf(), cause };
@@ -512,7 +526,7 @@ mod tests {
 
     #[test]
     fn an_interrupted_first_start_is_continued() {
-        for files in [&[LOCK, "member.new"][..], &[MEMBER_FILE], &[MEMBER_FILE, "store/FORMAT.tmp"]] {
+        for files in [&[LOCK, "member.tmp"][..], &[MEMBER_FILE], &[MEMBER_FILE, "store/FORMAT.tmp"]] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path();
             for file in files.iter().map(|name| path.join(name)) {

@@ -100,6 +100,8 @@ pub mod config;
 mod data_dir;
 #[cfg_attr(not(all(feature = "binary", feature = "rocksdb")), allow(dead_code))]
 mod descriptors;
+#[cfg_attr(not(feature = "rocksdb"), allow(dead_code))]
+mod files;
 #[cfg_attr(not(all(feature = "binary", feature = "rocksdb")), allow(dead_code))]
 mod private;
 mod relay;

@@ -12,12 +12,11 @@ impl Config {
     /// Logs a warning if the disk or the memory may be full before the quota, of which `used_bytes` are used.
     pub(crate) fn warn_about_quota(&self, used_bytes: u64) {
         // A relay copies whatever its source has, and a member in memory has no directory.
-        let (Quota::Bytes(quota_bytes), None, Ok(disk)) =
-            (self.quota, &self.relay, rustix::fs::statvfs(&self.data_dir))
+        let (Quota::Bytes(quota_bytes), None, Some(free_bytes)) =
+            (self.quota, &self.relay, crate::files::free_bytes(&self.data_dir))
         else {
             return;
         };
-        let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
         if free_bytes < quota_bytes.saturating_sub(used_bytes) {
             warn!(
                 quota_bytes,

@@ -8,10 +8,11 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use stentor_proto::durable::sync;
 use stentor_proto::snapshot::MEMBER_FILE;
 use stentor_raft::log;
 
-use super::files::{create_private, names, sync, unless_missing};
+use super::files::{create_private, names, unless_missing};
 use super::member_file::MemberFile;
 use super::{history, stores};
 
@@ -28,9 +29,14 @@ pub(super) fn earlier(path: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the names of the stores and the archive, and of the note of the log's end.
-pub(super) fn parts(path: &Path) -> io::Result<Vec<String>> {
+fn parts(path: &Path) -> io::Result<Vec<String>> {
     let is_part = |name: &String| stores::is_part(name) || name == history::HISTORY || name == log::NOTE;
     Ok(names(path)?.into_iter().filter(is_part).collect())
+}
+
+/// Returns whether a store or the archive is still open, in any process.
+pub(super) fn is_any_open(path: &Path) -> io::Result<bool> {
+    Ok(parts(path)?.iter().any(|name| stores::is_open(&path.join(name))))
 }
 
 /// Moves the data of a member aside, and replaces its file `member` by `next`. Other files, such as certificates, stay.

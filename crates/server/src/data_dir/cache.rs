@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use stentor_mvcc::engine::EngineError;
 use stentor_node::Storage;
+use stentor_proto::durable;
 
-use super::files::{self, create_private, sync, unless_missing};
-use super::{Contents, DataDirError, Fault, LOCK, LOG, aside, history, keep_etcd_out, stores};
+use super::files::{self, create_private, unless_missing};
+use super::{Contents, DataDirError, Fault, IfMissing, LOG, aside, history, keep_etcd_out, lock, stores};
 use crate::config::relay::COPY;
 use crate::private;
 
@@ -50,8 +51,7 @@ impl Cache {
     /// Locks the directory, and creates it if it is missing.
     pub(crate) fn lock(path: &Path) -> Result<Cache, DataDirError> {
         Cache::check(path)?;
-        let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
-        let lock = create_private(path).and_then(|()| files::lock(&path.join(LOCK))).map_err(failed)?;
+        let lock = lock(path).map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))?;
         keep_etcd_out(path)?;
         private::protect(path, |name| name.starts_with(CACHE));
         Ok(Cache { path: path.to_path_buf(), _lock: lock })
@@ -60,15 +60,16 @@ impl Cache {
     /// Opens the store, and creates it if there is none.
     pub(crate) fn open(&self, cache_bytes: usize) -> Result<Storage, DataDirError> {
         let cache = self.path.join(CACHE);
-        self.finish_removing().and_then(|()| create_private(&cache)).map_err(|cause| self.failed(cause))?;
-        if let Some(damage) = unless_missing(fs::read(cache.join(DAMAGE))).map_err(|cause| self.failed(cause))? {
+        let failed = |cause| self.failed(cause);
+        files::remove_all(&self.path.join(REMOVED)).and_then(|()| create_private(&cache)).map_err(failed)?;
+        if let Some(damage) = unless_missing(fs::read(cache.join(DAMAGE))).map_err(failed)? {
             return Err(Fault::Noted(String::from_utf8_lossy(&damage).into_owned()).into());
         }
         // The cache has no log of Raft, yet must show after a crash what the database has lost. So it uses the engine's
         // log: frequent flushes would each leave a table.
         let mut options = stores::options(cache_bytes);
         options.write_ahead_log = true;
-        let (engine, received) = stores::open(&cache, false, options).map_err(|error| match error {
+        let (engine, received) = stores::open(&cache, IfMissing::Create, options).map_err(|error| match error {
             EngineError::NeedsLog(_) => Fault::Noted("the cache has an earlier format".to_owned()).into(),
             error => DataDirError::from(error).or_wrong_owner(&[&cache]),
         })?;
@@ -83,28 +84,18 @@ impl Cache {
 
     /// Returns whether a store or the archive is still open. RocksDB writes to its path until then.
     pub(crate) fn is_open(&self) -> Result<bool, DataDirError> {
-        let cache = self.path.join(CACHE);
-        let parts = aside::parts(&cache).map_err(|cause| self.failed(cause))?;
-        Ok(parts.iter().any(|name| stores::is_open(&cache.join(name))))
+        aside::is_any_open(&self.path.join(CACHE)).map_err(|cause| self.failed(cause))
     }
 
     /// Makes later attempts to open this cache fail.
     pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
-        files::replace(&self.path.join(CACHE), DAMAGE, damage.to_string().as_bytes())
+        durable::replace(&self.path.join(CACHE).join(DAMAGE), damage.to_string().as_bytes(), 0o666)
             .map_err(|cause| self.failed(cause))
     }
 
     /// Deletes the cache, which must be closed.
     pub(crate) fn remove(&self) -> Result<(), DataDirError> {
-        self.finish_removing()
-            .and_then(|()| unless_missing(fs::rename(self.path.join(CACHE), self.path.join(REMOVED))))
-            .and_then(|_| sync(&self.path))
-            .and_then(|()| self.finish_removing())
-            .map_err(|cause| self.failed(cause))
-    }
-
-    fn finish_removing(&self) -> io::Result<()> {
-        unless_missing(fs::remove_dir_all(self.path.join(REMOVED))).map(drop)
+        files::remove_atomically(&self.path.join(CACHE), &self.path.join(REMOVED)).map_err(|cause| self.failed(cause))
     }
 
     fn failed(&self, cause: io::Error) -> DataDirError {
@@ -114,7 +105,7 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{DataDir, SNAPSHOT};
+    use super::super::{DataDir, LOCK, SNAPSHOT};
     use super::*;
 
     #[test]

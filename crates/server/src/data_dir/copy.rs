@@ -1,7 +1,6 @@
 //! The directory in which a relay keeps its copy.
 
 use std::borrow::Cow;
-use std::fs::File;
 use std::io;
 use std::path::Path;
 
@@ -10,7 +9,7 @@ use tracing::warn;
 use super::{Contents, DataDirError, LOG, holds_data, keep_etcd_out};
 use crate::config::relay::COPY;
 use crate::config::{Config, RelayConfig};
-use crate::private;
+use crate::{files, private};
 
 /// Name of a copy that is being removed.
 const REMOVED: &str = "copy.removed";
@@ -62,7 +61,7 @@ pub(crate) fn prepare(config: &Config, relay: &RelayConfig) -> Result<(), CopyDi
     }
     keep_etcd_out(directory)?;
     private::protect(directory, |name| [COPY, PREVIOUS].contains(&name) || holds_data(name));
-    finish_removing(directory).map_err(CopyDirError::Remove)?;
+    files::remove_all(&directory.join(REMOVED)).map_err(CopyDirError::Remove)?;
     let has_copy = Contents::of(&config.data_dir, &config.wal_dir)?.holds_keys();
     let prefix = copied_prefix(directory, &relay.prefix, has_copy).map_err(CopyDirError::PrefixFile)?;
     if prefix == relay.prefix { Ok(()) } else { Err(CopyDirError::OtherPrefix(prefix)) }
@@ -74,40 +73,22 @@ fn copied_prefix(directory: &Path, wanted: &str, has_copy: bool) -> io::Result<S
     if has_copy {
         return std::fs::read_to_string(&path);
     }
-    std::fs::write(&path, wanted)?;
-    File::open(&path)?.sync_all()?;
-    File::open(directory)?.sync_all()?;
+    stentor_proto::durable::replace(&path, wanted.as_bytes(), 0o666)?;
     Ok(wanted.to_owned())
 }
 
 /// Removes the copy, after its store was closed. If this is interrupted, the next start finishes it.
 pub(crate) fn remove_copy(config: &Config, relay: &RelayConfig) -> Result<(), CopyDirError> {
     let Some(directory) = &relay.directory else { return Ok(()) };
-    remove(directory, &config.data_dir).map_err(CopyDirError::Remove)
+    files::remove_atomically(&config.data_dir, &directory.join(REMOVED)).map_err(CopyDirError::Remove)
 }
 
 /// Renames the copy to [`PREVIOUS`], and deletes any older copy with that name. Its store must be closed.
 pub(crate) fn set_copy_aside(config: &Config, relay: &RelayConfig) -> Result<(), CopyDirError> {
     let Some(directory) = &relay.directory else { return Ok(()) };
     let previous = directory.join(PREVIOUS);
-    if previous.try_exists().map_err(CopyDirError::Remove)? {
-        remove(directory, &previous).map_err(CopyDirError::Remove)?;
-    }
+    files::remove_atomically(&previous, &directory.join(REMOVED)).map_err(CopyDirError::Remove)?;
     std::fs::rename(&config.data_dir, &previous).map_err(CopyDirError::Remove)?;
     warn!(path = %previous.display(), "kept the old copy: delete it unless the source has lost data");
     Ok(())
-}
-
-/// Removes a copy in `directory`, so that no part of it remains under its name.
-fn remove(directory: &Path, copy: &Path) -> io::Result<()> {
-    finish_removing(directory)?;
-    std::fs::rename(copy, directory.join(REMOVED))?;
-    finish_removing(directory)
-}
-
-fn finish_removing(directory: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(directory.join(REMOVED)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }

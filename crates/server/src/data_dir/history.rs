@@ -1,7 +1,7 @@
 //! The directory with the archive of compacted history.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,6 +9,8 @@ use stentor_history::{ArchiveDisk, Space};
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 use tracing::info;
+
+use crate::files;
 
 /// Name of the archive within the data directory.
 pub(super) const HISTORY: &str = "history";
@@ -34,16 +36,11 @@ impl HistoryDir {
     pub(super) fn of(data_dir: &Path) -> HistoryDir {
         HistoryDir { data_dir: data_dir.to_path_buf() }
     }
-
-    /// Deletes what remains of an earlier archive.
-    fn finish_removing(&self) -> Result<(), EngineError> {
-        unless_missing(fs::remove_dir_all(self.data_dir.join(REMOVED))).map(drop)
-    }
 }
 
 impl ArchiveDisk for HistoryDir {
     fn open(&self) -> Result<Arc<dyn Engine>, EngineError> {
-        self.finish_removing()?;
+        files::remove_all(&self.data_dir.join(REMOVED)).map_err(failed)?;
         // The archive is rarely read, and its file descriptors come from the reserve.
         let options =
             Options { block_cache_bytes: 2 << 20, memtable_bytes: 8 << 20, max_open_tables: 32, ..Options::replayed() };
@@ -68,36 +65,28 @@ impl ArchiveDisk for HistoryDir {
 
     fn remove_set_aside(&self) -> Result<(), EngineError> {
         let path = self.data_dir.join(SET_ASIDE);
-        if unless_missing(fs::remove_dir_all(&path))? {
+        if files::unless_missing(fs::remove_dir_all(&path)).map_err(failed)?.is_some() {
             info!(path = %path.display(), "removed the compacted history that was set aside");
         }
         Ok(())
     }
 
     fn remove(&self) -> Result<(), EngineError> {
-        self.finish_removing()?;
-        unless_missing(fs::rename(self.data_dir.join(HISTORY), self.data_dir.join(REMOVED)))?;
-        self.finish_removing()
+        files::remove_atomically(&self.data_dir.join(HISTORY), &self.data_dir.join(REMOVED)).map_err(failed)
     }
 
     fn space(&self) -> Space {
-        let free = rustix::fs::statvfs(&self.data_dir).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        match free {
-            Ok(..RESERVED_BYTES) => Space::Exhausted,
-            Ok(RESERVED_BYTES..LOW_BYTES) => Space::Low,
+        match files::free_bytes(&self.data_dir) {
+            Some(..RESERVED_BYTES) => Space::Exhausted,
+            Some(RESERVED_BYTES..LOW_BYTES) => Space::Low,
             // A failed write shows a full disk as well.
-            Ok(_) | Err(_) => Space::Enough,
+            _ => Space::Enough,
         }
     }
 }
 
-/// Returns whether the file of an operation existed.
-fn unless_missing(result: io::Result<()>) -> Result<bool, EngineError> {
-    match result {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(EngineError::Io(error.to_string())),
-    }
+fn failed(error: io::Error) -> EngineError {
+    EngineError::Io(error.to_string())
 }
 
 #[cfg(test)]

@@ -15,10 +15,9 @@ use sha1::{Digest as _, Sha1};
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::stays_unreadable;
 use stentor_node::Node;
+use stentor_proto::durable;
 use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE};
 use stentor_proto::storagepb::{Identity, MemberRecord};
-
-use super::files;
 
 /// Version of the layout of the data directory. The store and the log have versions of their own.
 pub(super) const FORMAT: u32 = 1;
@@ -155,7 +154,7 @@ impl MemberFile {
 
     /// Replaces the file in a directory, atomically and durably.
     pub(super) fn write(&self, directory: &Path) -> io::Result<()> {
-        files::replace(directory, MEMBER_FILE, self.encode()?.as_bytes())
+        durable::replace(&directory.join(MEMBER_FILE), self.encode()?.as_bytes(), 0o666)
     }
 
     fn encode(&self) -> serde_json::Result<String> {
@@ -173,8 +172,7 @@ impl MemberFile {
 }
 
 fn checksum_line(text: &str) -> String {
-    let digits: String = Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha1 {digits}\n")
+    format!("sha1 {:x}\n", Sha1::digest(text))
 }
 
 fn decode(bytes: &[u8]) -> Option<Found> {

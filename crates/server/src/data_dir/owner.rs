@@ -6,19 +6,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::{getegid, geteuid};
 
-/// A file that belongs to another user than the process.
+/// Names a file that belongs to another user than the process, and says what to do.
 #[derive(Debug, thiserror::Error)]
-#[error("{path} belongs to {owner}, and this process runs as {user}: run `chown -R {uid}:{gid} {root}`{alternative}")]
-pub(crate) struct WrongOwner {
-    path: String,
-    root: String,
-    owner: String,
-    user: String,
-    uid: u32,
-    gid: u32,
-    /// Advice to run as the owner instead, unless that is root.
-    alternative: Box<str>,
-}
+#[error("{0}")]
+pub(crate) struct WrongOwner(String);
 
 impl WrongOwner {
     /// Looks for the first file of another user in these directories.
@@ -29,20 +20,15 @@ impl WrongOwner {
     fn find_by(directories: &[&Path], uid: u32, gid: u32) -> Option<WrongOwner> {
         directories.iter().find_map(|root| {
             let (path, owner) = foreign_file(root, uid)?;
-            let text = |path: &Path| path.display().to_string();
-            Some(WrongOwner {
-                path: text(&path),
-                root: text(root),
-                owner: name_of(owner),
-                user: name_of(uid),
-                uid,
-                gid,
-                alternative: if owner == 0 {
-                    "".into()
-                } else {
-                    format!(", or start the server as {}", name_of(owner)).into()
-                },
-            })
+            let name = name_of(owner);
+            // Never advise running as root.
+            let alternative = if owner == 0 { String::new() } else { format!(", or start the server as {name}") };
+            Some(WrongOwner(format!(
+                "{} belongs to {name}, and this process runs as {}: run `chown -R {uid}:{gid} {}`{alternative}",
+                path.display(),
+                name_of(uid),
+                root.display()
+            )))
         })
     }
 }

@@ -5,13 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
-use stentor_proto::snapshot::read_restore;
 use stentor_state::Store;
 
 use super::cache::CACHE;
-use super::files::{self, unless_missing};
 use super::member_file::MemberFile;
-use super::{Cache, Contents, DataDirError, LOCK, LOG, RESTORING, SNAPSHOT, build};
+use super::{Cache, Contents, DataDirError, LOG, RESTORING, SNAPSHOT, build, files, lock, snapshot_has_members};
 
 /// The store in a directory that `stentorctl snapshot restore` has prepared, or in the cache of a stopped member.
 pub(crate) struct Restorable {
@@ -36,10 +34,8 @@ impl Restorable {
             }
             Ok(contents) if contents.awaits_restore() => {
                 let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
-                let lock = files::lock(&path.join(LOCK)).map_err(failed)?;
-                let restore =
-                    fs::File::open(path.join(SNAPSHOT)).map(|mut file| read_restore(&mut file).ok().flatten());
-                if restore.map_err(failed)?.is_some_and(|restore| !restore.members.is_empty()) {
+                let lock = lock(path).map_err(failed)?;
+                if snapshot_has_members(path).map_err(failed)? {
                     return Err(unusable(
                         "its snapshot was restored with --initial-cluster, for members that use Raft",
                     ));
@@ -67,8 +63,8 @@ impl Restorable {
         let Restorable { store, source } = self;
         drop(store);
         let Source::Snapshot { path, .. } = &source else { return Ok(()) };
-        unless_missing(fs::remove_dir_all(path.join(RESTORING)))
-            .and_then(|_| fs::create_dir(path.join(CACHE)))
+        files::remove_all(&path.join(RESTORING))
+            .and_then(|()| fs::create_dir(path.join(CACHE)))
             .and_then(|()| fs::remove_file(path.join(SNAPSHOT)))
             .and_then(|()| MemberFile::default().write(path))
             .map_err(|cause| DataDirError::io(path, cause))

@@ -13,11 +13,11 @@ use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Durability, EngineError};
 use stentor_mvcc::{LogPosition, Losses, Options as StoreOptions};
 use stentor_node::{BEFORE_FIRST, Environment};
-use stentor_proto::Revision;
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{ForkRecord, Identity, LogEntry, MemberChange, MemberRecord};
+use stentor_proto::{Revision, durable};
 use stentor_raft::Payload;
 use stentor_raft::log::{self, Log, LogError, ReadError, Reading, Remains};
 use stentor_state::{Store, Tables};
@@ -444,15 +444,14 @@ impl Salvage<'_> {
         self.copies.clear();
         let replace = || {
             sync_store(&result)?;
-            files::sync(&work)?;
+            durable::sync(&work)?;
             for other in files::names(&work)?.iter().map(|name| work.join(name)).filter(|other| *other != result) {
                 fs::remove_dir_all(other)?;
             }
             let interrupted =
                 MemberFile { damage: Some("a salvage was interrupted".to_owned()), ..MemberFile::default() };
             let aside = aside::set_aside(path, log_path, &interrupted)?;
-            fs::rename(&result, path.join(STORE))?;
-            files::sync(path)?;
+            durable::rename(&result, &path.join(STORE))?;
             MemberFile::default().write(path).map(|()| aside)
         };
         Ok(replace().map_err(|cause| self.directory.failed(cause))?)
@@ -519,5 +518,5 @@ fn sync_store(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         files::names(path)?.iter().try_for_each(|name| sync_store(&path.join(name)))?;
     }
-    files::sync(path)
+    durable::sync(path)
 }

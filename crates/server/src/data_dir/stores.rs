@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_node::Received;
+use stentor_proto::durable;
 use tracing::warn;
 
 use super::{STORE, aside, files};
@@ -39,10 +40,14 @@ fn is_store(name: &str) -> bool {
     name == STORE || number(Path::new(name)).is_some()
 }
 
+/// Returns the paths of all stores.
+fn all(path: &Path) -> io::Result<impl Iterator<Item = PathBuf>> {
+    Ok(files::names(path)?.into_iter().filter(|name| is_store(name)).map(|name| path.join(name)))
+}
+
 /// Returns the paths of all stores, except for those that were not received completely.
 pub(super) fn complete(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let stores = files::names(path)?.into_iter().filter(|name| is_store(name)).map(|name| path.join(name));
-    Ok(stores.filter(|store| !store.join(UNFINISHED).exists()).collect())
+    Ok(all(path)?.filter(|store| !store.join(UNFINISHED).exists()).collect())
 }
 
 /// Returns the name of the current store according to [`PRESENT`], which may be damaged.
@@ -73,8 +78,18 @@ pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
     }
 }
 
-/// Opens the current store, and the storage for received ones. Creates the store unless it `must_exist`.
-pub(super) fn open(path: &Path, must_exist: bool, options: Options) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
+/// What [`open`] does if there is no store.
+pub(super) enum IfMissing {
+    Create,
+    Fail,
+}
+
+/// Opens the current store, and the storage for received ones.
+pub(super) fn open(
+    path: &Path,
+    if_missing: IfMissing,
+    options: Options,
+) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
     let present = present(path)?;
     let used = Used { present: present.clone(), ..Used::default() };
     let stores = Stores { path: path.to_path_buf(), options, used: Mutex::new(used) };
@@ -82,9 +97,9 @@ pub(super) fn open(path: &Path, must_exist: bool, options: Options) -> Result<(A
     if let Err(error) = stores.remove_unfinished() {
         warn!(%error, "can't remove an incomplete store");
     }
-    let engine: Arc<dyn Engine> = Arc::new(match must_exist {
-        true => RocksDbEngine::open_existing(&present, &stores.options)?,
-        false => RocksDbEngine::open(&present, &stores.options)?,
+    let engine: Arc<dyn Engine> = Arc::new(match if_missing {
+        IfMissing::Fail => RocksDbEngine::open_existing(&present, &stores.options)?,
+        IfMissing::Create => RocksDbEngine::open(&present, &stores.options)?,
     });
     if !recorded(path).is_ok_and(|name| path.join(name) == present) {
         warn!(store = %present.display(), "the file {PRESENT} is missing or damaged: using the only store");
@@ -144,8 +159,7 @@ impl Stores {
     fn others(&self) -> io::Result<Vec<PathBuf>> {
         let used = self.used.lock();
         let is_other = |path: &PathBuf| *path != used.present && !used.damaged.contains(path);
-        let stores = files::names(&self.path)?.into_iter().filter(|name| is_store(name));
-        let mut others: Vec<_> = stores.map(|name| self.path.join(name)).filter(is_other).collect();
+        let mut others: Vec<_> = all(&self.path)?.filter(is_other).collect();
         // The initial store has no number, and is sorted first.
         others.sort_by_key(|path| number(path));
         Ok(others)
@@ -153,11 +167,8 @@ impl Stores {
 
     /// Finishes the interrupted deletion of stores.
     fn remove_leftovers(&self) -> io::Result<()> {
-        for entry in fs::read_dir(&self.path)? {
-            let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(REMOVED) {
-                fs::remove_dir_all(entry.path())?;
-            }
+        for name in files::names(&self.path)?.iter().filter(|name| name.starts_with(REMOVED)) {
+            fs::remove_dir_all(self.path.join(name))?;
         }
         Ok(())
     }
@@ -176,11 +187,7 @@ impl Stores {
     fn remove(&self, directory: &Path) -> io::Result<()> {
         self.remove_leftovers()?;
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
-        let removed = self.path.join(format!("{REMOVED}{name}"));
-        fs::rename(directory, &removed)?;
-        // The renaming must be on disk before any file is removed.
-        File::open(&self.path)?.sync_all()?;
-        fs::remove_dir_all(removed)
+        files::remove_atomically(directory, &self.path.join(format!("{REMOVED}{name}")))
     }
 
     fn begin_at(&self, directory: PathBuf) -> Result<Arc<dyn Engine>, EngineError> {
@@ -207,7 +214,7 @@ impl Received for Stores {
 
     fn complete(&self) -> Result<(), EngineError> {
         let Some(candidate) = self.used.lock().candidate.clone() else { return Ok(()) };
-        fs::remove_file(candidate.join(UNFINISHED)).and_then(|()| File::open(&candidate)?.sync_all()).map_err(failed)
+        fs::remove_file(candidate.join(UNFINISHED)).and_then(|()| durable::sync(&candidate)).map_err(failed)
     }
 
     fn find(&self) -> Result<Option<Arc<dyn Engine>>, EngineError> {
@@ -269,14 +276,15 @@ pub(super) fn is_open(store: &Path) -> bool {
 fn make_unfinished(path: &Path, directory: &Path) -> io::Result<()> {
     fs::create_dir(directory)?;
     File::create(directory.join(UNFINISHED))?;
-    File::open(directory)?.sync_all()?;
-    File::open(path)?.sync_all()
+    durable::sync(directory)?;
+    durable::sync(path)
 }
 
 /// Records the name of the current store atomically, even if the machine crashes.
 fn record_current(path: &Path, store: &Path) -> Result<(), EngineError> {
     let name = store.file_name().unwrap_or_default().as_encoded_bytes();
-    files::replace(path, PRESENT, name).map_err(|error| EngineError::from_io("note the store in use", &error))
+    durable::replace(&path.join(PRESENT), name, 0o666)
+        .map_err(|error| EngineError::from_io("note the store in use", &error))
 }
 
 #[cfg(test)]
@@ -287,7 +295,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-        super::open(path, false, options(0))
+        super::open(path, IfMissing::Create, options(0))
     }
 
     fn fill(engine: &Arc<dyn Engine>, index: u64) {

@@ -12,9 +12,11 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use stentor_mvcc::snapshot::{Uncached, verify};
+use stentor_proto::durable;
 use stentor_proto::snapshot::{BLOCK, HASH};
 
 use super::Error;
+use crate::files::{names, unless_missing};
 
 /// Free space in bytes that snapshots leave on a file system with the member's data. With less, the compacted history
 /// would stop growing.
@@ -71,22 +73,12 @@ impl Series {
     }
 
     fn list(&self) -> Result<Vec<Saved>, Error> {
-        let unreadable = || failed("list", &self.directory);
-        let entries = match fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(unreadable())?,
+        let names = names(&self.directory).map_err(failed("list", &self.directory))?;
+        // A link or a truncated file must not count as a backup.
+        let is_whole = |saved: &Saved| {
+            saved.path.symlink_metadata().is_ok_and(|file| file.is_file() && file.len() % BLOCK == HASH)
         };
-        let mut found = Vec::new();
-        for entry in entries {
-            let entry = entry.map_err(unreadable())?;
-            // A link or a truncated file must not count as a backup.
-            if let Some(saved) = entry.file_name().to_str().and_then(|name| self.parse(name))
-                && entry.metadata().is_ok_and(|file| file.is_file() && file.len() % BLOCK == HASH)
-            {
-                found.push(saved);
-            }
-        }
-        Ok(found)
+        Ok(names.iter().filter_map(|name| self.parse(name)).filter(is_whole).collect())
     }
 
     /// Returns the times of all snapshots, since 1970.
@@ -119,20 +111,12 @@ impl Series {
 
 /// Returns whether a directory has a snapshot of the member with this name, in any lineage.
 pub(crate) fn exist(directory: &Path, name: &str) -> io::Result<bool> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-        entries => entries?,
-    };
     let series = Series::new(directory, name, 0, 0);
-    for entry in entries {
-        if let Some((stem, _lineage)) =
-            entry?.file_name().to_str().and_then(|file| file.strip_suffix(".snap")?.rsplit_once('-'))
-            && series.parse(&format!("{stem}{}", series.suffix)).is_some()
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let parse = |file: &str| {
+        let (stem, _lineage) = file.strip_suffix(".snap")?.rsplit_once('-')?;
+        series.parse(&format!("{stem}{}", series.suffix))
+    };
+    Ok(names(directory)?.iter().any(|file| parse(file).is_some()))
 }
 
 /// A snapshot that is being written.
@@ -202,7 +186,7 @@ fn evict(file: &File) {
 }
 
 fn sync(directory: &Path) -> Result<(), Error> {
-    match File::open(directory).and_then(|directory| directory.sync_all()) {
+    match durable::sync(directory) {
         // Some network file systems can't sync directories.
         Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
         synced => synced.map_err(failed("sync", directory)),
@@ -210,10 +194,7 @@ fn sync(directory: &Path) -> Result<(), Error> {
 }
 
 fn remove(path: &Path) -> Result<(), Error> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(failed("delete", path)),
-    }
+    unless_missing(fs::remove_file(path)).map(drop).map_err(failed("delete", path))
 }
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {

@@ -6,8 +6,8 @@ mod subject;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
+use std::fs::{self, Permissions};
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -287,13 +287,9 @@ fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
     let path = dir.join(name);
     let write = || {
         fs::create_dir_all(dir)?;
-        // A temporary file is private from the start.
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        File::open(dir)?.sync_all()
+        stentor_proto::durable::replace(&path, text.as_bytes(), mode)?;
+        // The umask must not hide a certificate from the user of the server.
+        fs::set_permissions(&path, Permissions::from_mode(mode))
     };
     write().map_err(|e| failed("write", &path, &e))
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use stentor_cli::snapshot::{MAGIC, SnapshotError, Summary, summarize};
 use stentor_etcd_snapshot::{EtcdSnapshot, ImportError};
 use stentor_mvcc::snapshot::Uncached;
+use stentor_proto::durable;
 use tempfile::TempPath;
 
 use super::stopped;
@@ -206,15 +207,11 @@ impl Partial {
     pub(super) fn persist(self) -> Result<()> {
         let Partial { file, path, temporary, target } = self;
         file.sync_all().map_err(|e| failed("write", &path, &e))?;
-        temporary.persist(&target).map_err(|e| e.error).and_then(|()| sync_dir(&target)).map_err(|e| {
-            let message = format!("could not rename {} to {} ({})", path.display(), target.display(), io_text(&e));
-            Failure::new(Exit::Interrupted, message)
-        })
+        temporary.persist(&target).map_err(|e| e.error).and_then(|()| durable::sync(durable::parent(&target))).map_err(
+            |e| {
+                let message = format!("could not rename {} to {} ({})", path.display(), target.display(), io_text(&e));
+                Failure::new(Exit::Interrupted, message)
+            },
+        )
     }
-}
-
-/// Makes a rename in the file's directory durable.
-pub(super) fn sync_dir(file: &Path) -> io::Result<()> {
-    let dir = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(dir)?.sync_all()
 }

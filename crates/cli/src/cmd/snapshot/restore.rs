@@ -9,10 +9,11 @@ use std::sync::atomic::AtomicBool;
 
 use stentor_cli::snapshot::Format;
 use stentor_mvcc::snapshot::Uncached;
+use stentor_proto::durable;
 use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
 use stentor_proto::storagepb::MemberRecord;
 
-use super::file::{Input, Partial, check, failed, open_etcd, sync_dir, unreadable, verify};
+use super::file::{Input, Partial, check, failed, open_etcd, unreadable, verify};
 use crate::failure::{Exit, Failure, Result};
 use crate::print::show;
 
@@ -198,7 +199,7 @@ fn place(
         let _ = fs::remove_file(&note);
     })?;
     // The directory may be new, so make its own name durable as well.
-    fs::canonicalize(dir).and_then(|dir| sync_dir(&dir)).map_err(|e| failed("write", dir, &e))
+    fs::canonicalize(dir).and_then(|dir| durable::sync(durable::parent(&dir))).map_err(|e| failed("write", dir, &e))
 }
 
 fn write_file(

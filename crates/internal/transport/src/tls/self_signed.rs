@@ -1,13 +1,14 @@
 //! Generates self-signed certificates, for `--auto-tls` and `--peer-auto-tls`.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, date_time_ymd};
 use rustls::crypto::aws_lc_rs;
+use stentor_proto::durable;
 use tracing::info;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -74,21 +75,6 @@ fn keep(directory: &Path, files: &FilePair, pair: &Pair) -> io::Result<()> {
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.recursive(true).create(directory)?;
     // If this is interrupted, the key doesn't match the certificate, and the next start generates both again.
-    write(&files.key, &pair.key, 0o600)?;
-    write(&files.certificate, &pair.certificate, 0o644)
-}
-
-/// Writes a file atomically, by renaming a temporary one.
-fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let beside = path.with_extension("pem.new");
-    match fs::remove_file(&beside) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut options = fs::OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
-    options.open(&beside)?.write_all(bytes)?;
-    fs::rename(&beside, path)
+    durable::replace(&files.key, &pair.key, 0o600)?;
+    durable::replace(&files.certificate, &pair.certificate, 0o644)
 }

@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use stentor_proto::durable;
 
 use super::super::parse::format::{self, Format};
 use super::super::{BlobWriter, EngineError};
@@ -71,7 +72,8 @@ impl Directory {
             } else if must_exist {
                 return Err(lost());
             }
-            write_format(&path, Format { version: VERSION, has_log })?;
+            let line = format::line(Format { version: VERSION, has_log });
+            durable::replace(&format, line.as_bytes(), 0o666).map_err(|e| io_error("write", &format, &e))?;
         }
         let found = read_format(&format)?;
         let lock = lock(&format)?;
@@ -96,7 +98,7 @@ impl Directory {
     pub(super) fn opened(&self) -> Result<(), EngineError> {
         self.note.lock().insert(Note::default()).advance(&self.path)?;
         let path = self.path.join(NOTE_FILE);
-        File::open(&path).and_then(|note| note.sync_all()).map_err(|e| io_error("sync", &path, &e))?;
+        durable::sync(&path).map_err(|e| io_error("sync", &path, &e))?;
         sync_directory(&self.path)
     }
 
@@ -136,10 +138,7 @@ impl Directory {
         };
         run().map_err(failed)?;
         let _no_reader_between = self.blobs.lock();
-        trash.replacing(&path, || {
-            fs::rename(&temporary, &path).map_err(failed)?;
-            sync_directory(&self.path)
-        })
+        trash.replacing(&path, || durable::rename(&temporary, &path).map_err(failed))
     }
 
     pub(super) fn load_blob(&self, name: &str) -> Result<Option<File>, EngineError> {
@@ -227,27 +226,11 @@ fn create(path: &Path) -> Result<(), EngineError> {
         return Ok(());
     }
     fs::create_dir_all(path).map_err(|e| io_error("make directory", path, &e))?;
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => sync_directory(parent),
-        _ => sync_directory(Path::new(".")),
-    }
+    sync_directory(durable::parent(path))
 }
 
 fn sync_directory(path: &Path) -> Result<(), EngineError> {
-    File::open(path).and_then(|directory| directory.sync_all()).map_err(|e| io_error("sync directory", path, &e))
-}
-
-/// Writes the format atomically.
-fn write_format(directory: &Path, format: Format) -> Result<(), EngineError> {
-    let temporary = directory.join(format!("{FORMAT_FILE}.tmp"));
-    let write = || -> io::Result<()> {
-        let mut file = File::create(&temporary)?;
-        file.write_all(format::line(format).as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, directory.join(FORMAT_FILE))
-    };
-    write().map_err(|e| io_error("write", &temporary, &e))?;
-    sync_directory(directory)
+    durable::sync(path).map_err(|e| io_error("sync directory", path, &e))
 }
 
 fn read_format(path: &Path) -> Result<Format, EngineError> {

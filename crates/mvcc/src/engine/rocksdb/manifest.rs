@@ -86,7 +86,7 @@ impl Note {
             // RocksDB may not have synced these yet.
             manifest.sync_data()?;
             if number != self.number {
-                File::open(directory)?.sync_all()?;
+                stentor_proto::durable::sync(directory)?;
             }
             let len = known.len + added.len() as u64;
             let next = Note { number, len, crc: crc32c::crc32c_append(known.crc, &added) };

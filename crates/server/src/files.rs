@@ -1,0 +1,56 @@
+//! File operations that survive a crash, and that tell a missing file from an unreadable one.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use stentor_proto::durable;
+
+/// Turns the error for a missing file into `None`.
+pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns the names in a directory, in order. A missing directory has none.
+pub(crate) fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in unless_missing(fs::read_dir(directory))?.into_iter().flatten() {
+        // All of our names are valid UTF-8.
+        names.extend(entry?.file_name().into_string().ok());
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Deletes a directory, unless it is missing.
+pub(crate) fn remove_all(path: &Path) -> io::Result<()> {
+    unless_missing(fs::remove_dir_all(path)).map(drop)
+}
+
+/// Like [`remove_all`], but a crash leaves the directory either complete, or under the name `removed`.
+pub(crate) fn remove_atomically(path: &Path, removed: &Path) -> io::Result<()> {
+    remove_all(removed)?;
+    // The new name must be on disk before any file is deleted, or the next start could open half a store.
+    unless_missing(durable::rename(path, removed))?;
+    remove_all(removed)
+}
+
+/// Returns the free space of the disk with this path, if it is known.
+pub(crate) fn free_bytes(path: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(path).ok()?;
+    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Creates a directory that only its owner can read, unless it exists.
+pub(crate) fn create_private(path: &Path) -> io::Result<()> {
+    if path.try_exists()? {
+        return Ok(());
+    }
+    DirBuilder::new().mode(0o700).recursive(true).create(path)?;
+    // The parent directory is synced, since it contains all data acknowledged later.
+    durable::sync(durable::parent(path))
+}
