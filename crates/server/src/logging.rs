@@ -24,7 +24,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::config::{LogConfig, LogFormat, LogLevel, LogOutput};
+use crate::config::{LogConfig, LogFormat, LogOutput};
 pub(crate) use file::LogFile;
 use limit::Limiter;
 use record::Record;
@@ -51,11 +51,8 @@ pub fn init(config: &LogConfig) -> io::Result<Logger> {
 fn install_panic_hook(logger: Logger) {
     std::panic::set_hook(Box::new(move |info| {
         let payload = info.payload();
-        let why = payload
-            .downcast_ref::<&str>()
-            .map(|text| (*text).to_owned())
-            .or_else(|| payload.downcast_ref::<String>().cloned())
-            .unwrap_or_else(|| "unknown".to_owned());
+        let why =
+            payload.downcast_ref::<&str>().copied().or(payload.downcast_ref().map(String::as_str)).unwrap_or("unknown");
         let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
         let caller = info.location().map(|at| record::caller(at.file(), at.line())).unwrap_or_default();
         // Never "fatal": some start scripts for etcd delete the data directory when they read that level.
@@ -87,21 +84,15 @@ struct Inner {
 enum Output {
     Stderr,
     Stdout,
-    File(Box<LogFile>),
+    File(Box<Mutex<LogFile>>),
 }
 
 impl Logger {
     fn open(config: &LogConfig) -> io::Result<Logger> {
         let outputs =
             config.outputs.iter().map(|output| Output::open(output, config)).collect::<io::Result<Vec<_>>>()?;
-        let level = match config.level {
-            LogLevel::Debug => LevelFilter::DEBUG,
-            LogLevel::Info => LevelFilter::INFO,
-            LogLevel::Warn => LevelFilter::WARN,
-            LogLevel::Error => LevelFilter::ERROR,
-        };
         let limiter = Mutex::new(Limiter::new(Instant::now()));
-        Ok(Logger(Arc::new(Inner { level, format: config.format, outputs, limiter })))
+        Ok(Logger(Arc::new(Inner { level: config.level, format: config.format, outputs, limiter })))
     }
 
     /// Reopens all log files, after another program has moved them. If one can't be opened, logs the error and keeps
@@ -109,7 +100,7 @@ impl Logger {
     pub fn reopen(&self) {
         let files =
             self.0.outputs.iter().filter_map(|output| if let Output::File(file) = output { Some(file) } else { None });
-        let failed: Vec<_> = files.filter_map(|file| file.reopen().err()).collect();
+        let failed: Vec<_> = files.filter_map(|file| file.lock().reopen().err()).collect();
         tracing::info!("reopened log files");
         failed.iter().for_each(|error| tracing::warn!(%error, "can't reopen a log file"));
     }
@@ -137,7 +128,7 @@ impl Output {
         Ok(match output {
             LogOutput::Stderr => Output::Stderr,
             LogOutput::Stdout => Output::Stdout,
-            LogOutput::File(path) => Output::File(Box::new(LogFile::open(path, config.rotation)?)),
+            LogOutput::File(path) => Output::File(Box::new(Mutex::new(LogFile::open(path, config.rotation, 0o666)?))),
         })
     }
 
@@ -145,12 +136,10 @@ impl Output {
     /// gone.
     fn write(&self, line: &[u8]) {
         let _ = match self {
-            Output::Stderr => io::stderr().lock().write_all(line),
-            Output::Stdout => {
-                let mut out = io::stdout().lock();
-                out.write_all(line).and_then(|()| out.flush())
-            }
-            Output::File(file) => file.write(line),
+            Output::Stderr => io::stderr().write_all(line),
+            // Standard output is flushed at the end of each line.
+            Output::Stdout => io::stdout().write_all(line),
+            Output::File(file) => file.lock().write(line),
         };
     }
 }

@@ -58,7 +58,7 @@ impl AuditLog {
     /// # Errors
     /// Returns an error if the file can't be opened or the thread can't be started.
     pub fn open(config: &AuditConfig, metrics: &AuditMetrics) -> io::Result<AuditLog> {
-        let file = LogFile::open_private(&config.path, config.rotation)?;
+        let file = LogFile::open(&config.path, config.rotation, 0o600)?;
         let queue = Queue::new(config.is_required, metrics.dropped.clone());
         let recorder = Arc::new(Recorder { queue, selection: Selection::new(config) });
         let writer = Writer::open(recorder.clone(), file, metrics.clone());

@@ -148,7 +148,7 @@ impl Writer {
         true
     }
 
-    fn reopen(&self) {
+    fn reopen(&mut self) {
         if let Err(error) = self.file.reopen() {
             tracing::warn!(%error, "can't reopen the audit log");
         }

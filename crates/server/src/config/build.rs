@@ -7,6 +7,7 @@ use std::time::Duration;
 use stentor_history::Retention;
 use stentor_node::{AutoCompaction, Quota};
 use stentor_transport::{Keepalive, Url};
+use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::is_same_address;
 use super::error::ConfigError;
@@ -14,7 +15,7 @@ use super::flags::Effect;
 use super::gates::Gates;
 use super::values::{Values, list, parse_bool, parse_duration};
 use super::{
-    Config, InitialClusterState, LogConfig, LogFormat, LogLevel, LogOutput, MetricsLevel, access, audit, corruption,
+    Config, InitialClusterState, LogConfig, LogFormat, LogOutput, MetricsLevel, access, audit, corruption,
     log_rotation, memory, snapshots, tls, tokens,
 };
 
@@ -327,13 +328,13 @@ pub(super) fn log(values: &Values, warnings: &mut Vec<String>) -> Result<LogConf
             values,
             "log-level",
             &[
-                ("debug", LogLevel::Debug),
-                ("info", LogLevel::Info),
-                ("warn", LogLevel::Warn),
-                ("error", LogLevel::Error),
-                ("dpanic", LogLevel::Error),
-                ("panic", LogLevel::Error),
-                ("fatal", LogLevel::Error),
+                ("debug", LevelFilter::DEBUG),
+                ("info", LevelFilter::INFO),
+                ("warn", LevelFilter::WARN),
+                ("error", LevelFilter::ERROR),
+                ("dpanic", LevelFilter::ERROR),
+                ("panic", LevelFilter::ERROR),
+                ("fatal", LevelFilter::ERROR),
             ],
         )?,
         format: choice(values, "log-format", &[("json", LogFormat::Json), ("console", LogFormat::Console)])?,

@@ -50,6 +50,7 @@ use stentor_history::Retention;
 use stentor_node::{AutoCompaction, CorruptionChecks, Quota, TokenKind};
 use stentor_transport::tls_config::TlsConfig;
 use stentor_transport::{BrowserRules, Keepalive, Url};
+use tracing::level_filters::LevelFilter;
 
 use args::Asked;
 use values::Values;
@@ -266,7 +267,7 @@ pub enum MetricsLevel {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
     /// The least severe level that is logged.
-    pub level: LogLevel,
+    pub level: LevelFilter,
     /// Format of log lines.
     pub format: LogFormat,
     /// Destinations; never empty.
@@ -277,7 +278,12 @@ pub struct LogConfig {
 
 impl Default for LogConfig {
     fn default() -> LogConfig {
-        LogConfig { level: LogLevel::Info, format: LogFormat::Json, outputs: vec![LogOutput::Stderr], rotation: None }
+        LogConfig {
+            level: LevelFilter::INFO,
+            format: LogFormat::Json,
+            outputs: vec![LogOutput::Stderr],
+            rotation: None,
+        }
     }
 }
 
@@ -310,19 +316,6 @@ pub struct LogRotation {
     pub local_time: bool,
     /// Compresses old files with gzip.
     pub compress: bool,
-}
-
-/// Values of `--log-level`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogLevel {
-    /// Logs all messages, including details for debugging.
-    Debug,
-    /// Normal events that operators may want to know.
-    Info,
-    /// Conditions that operators should check.
-    Warn,
-    /// Failures. Also selected by `panic` and `fatal`.
-    Error,
 }
 
 /// Values of `--log-format`.

@@ -15,9 +15,10 @@ use stentor_node::{Disks, Environment};
 use stentor_proto::Revision;
 use tokio::signal::unix::{SignalKind, signal};
 use tower::BoxError;
+use tracing::level_filters::LevelFilter;
 
 use crate::config::embedded::Embedding;
-use crate::config::{Config, LogConfig, LogFormat, LogLevel};
+use crate::config::{Config, LogConfig, LogFormat};
 use crate::server::Host;
 use crate::{Server, logging};
 
@@ -42,7 +43,7 @@ pub fn run(listen: Option<SocketAddr>) -> ExitCode {
 
 fn try_run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
     // Warnings about the slow watcher would push the instructions off the screen.
-    logging::init(&LogConfig { level: LogLevel::Error, format: LogFormat::Console, ..LogConfig::default() })?;
+    logging::init(&LogConfig { level: LevelFilter::ERROR, format: LogFormat::Console, ..LogConfig::default() })?;
     let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
     let is_displaced = listen.is_none() && TcpListener::bind(usual).is_err();
     let address = listen.unwrap_or(if is_displaced { (Ipv4Addr::LOCALHOST, 0).into() } else { usual });

@@ -1,6 +1,7 @@
 //! Rotated log files: their names, removal and compression.
 //!
 //! `server.log` becomes `server-2026-01-02T15-04-05.000.log`, as in etcd, and `....log.gz` if it is compressed.
+//! docs/design/decisions/0020-our-own-log-rotation.md says why no library does this.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,6 +14,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::config::LogRotation;
+use crate::files;
 
 const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 const GZIP: &str = ".gz";
@@ -23,7 +25,7 @@ pub(super) struct Backups {
     directory: PathBuf,
     /// Parts of the file name before and after the time.
     affixes: (String, String),
-    rotation: LogRotation,
+    pub(super) rotation: LogRotation,
     time_zone: TimeZone,
 }
 
@@ -38,11 +40,10 @@ struct Backup {
 impl Backups {
     /// Creates the set of rotated files for the log file at `path`.
     pub(super) fn new(path: &Path, rotation: LogRotation) -> Backups {
-        let text = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
-        let extension = path.extension().map(|_| format!(".{}", text(path.extension()))).unwrap_or_default();
+        let extension = path.extension().map(|extension| format!(".{}", extension.display())).unwrap_or_default();
         Backups {
-            directory: path.parent().unwrap_or(Path::new("")).to_owned(),
-            affixes: (format!("{}-", text(path.file_stem())), extension),
+            directory: stentor_proto::durable::parent(path).to_owned(),
+            affixes: (format!("{}-", path.file_stem().unwrap_or_default().display()), extension),
             rotation,
             time_zone: if rotation.local_time { TimeZone::system() } else { TimeZone::UTC },
         }
@@ -63,11 +64,7 @@ impl Backups {
 
     /// Deletes files that are too old or too many, and compresses the others if enabled.
     pub(super) fn clean(&self, now: Timestamp) -> io::Result<()> {
-        let mut backups = Vec::new();
-        for entry in fs::read_dir(if self.directory.as_os_str().is_empty() { Path::new(".") } else { &self.directory })?
-        {
-            backups.extend(self.read(entry?.path()));
-        }
+        let mut backups: Vec<_> = files::names(&self.directory)?.iter().filter_map(|name| self.read(name)).collect();
         backups.sort_by_key(|backup| std::cmp::Reverse(backup.rotated_at));
         for (newer, backup) in backups.iter().enumerate() {
             let age = now.duration_since(backup.rotated_at).unsigned_abs();
@@ -81,15 +78,13 @@ impl Backups {
         Ok(())
     }
 
-    /// Returns the rotated file at a path, or `None` if the name doesn't match.
-    fn read(&self, path: PathBuf) -> Option<Backup> {
+    /// Returns the rotated file with this name, or `None` if the name doesn't match.
+    fn read(&self, name: &str) -> Option<Backup> {
         let (before, behind) = &self.affixes;
-        let name = path.file_name()?.to_str()?;
         let plain = name.strip_suffix(GZIP);
         let time = plain.unwrap_or(name).strip_prefix(before.as_str())?.strip_suffix(behind.as_str())?;
         let time = DateTime::strptime(TIME, time).ok()?.to_zoned_datetime(self.time_zone.clone()).ok()?;
-        let is_compressed = plain.is_some();
-        Some(Backup { rotated_at: time.timestamp(), is_compressed, path })
+        Some(Backup { rotated_at: time.timestamp(), is_compressed: plain.is_some(), path: self.directory.join(name) })
     }
 }
 

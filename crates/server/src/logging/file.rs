@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
 use jiff::Timestamp;
-use parking_lot::Mutex;
 
 use super::backups::Backups;
 use crate::config::LogRotation;
+use crate::files::unless_missing;
 
 /// A log file, to which lines are appended.
 #[derive(Debug)]
@@ -18,18 +18,8 @@ pub(crate) struct LogFile {
     path: PathBuf,
     /// Permissions of new files, before the umask applies.
     mode: u32,
-    rotation: Option<Rotation>,
-    current: Mutex<Current>,
-}
-
-#[derive(Debug)]
-struct Rotation {
-    max_size: u64,
-    backups: Backups,
-}
-
-#[derive(Debug)]
-struct Current {
+    /// `None` if the file is not rotated.
+    backups: Option<Backups>,
     file: File,
     size: u64,
     /// Thread that removes and compresses old files.
@@ -37,26 +27,12 @@ struct Current {
 }
 
 impl LogFile {
-    /// Opens the file, and creates it if it doesn't exist.
-    pub(super) fn open(path: &Path, rotation: Option<LogRotation>) -> io::Result<LogFile> {
-        LogFile::open_with_mode(path, rotation, 0o666)
-    }
-
-    /// Like [`LogFile::open`], but only the owner can access a new file, and only the owner and the group an old one.
-    pub(crate) fn open_private(path: &Path, rotation: Option<LogRotation>) -> io::Result<LogFile> {
-        LogFile::open_with_mode(path, rotation, 0o600)
-    }
-
-    fn open_with_mode(path: &Path, rotation: Option<LogRotation>, mode: u32) -> io::Result<LogFile> {
+    /// Opens the file, and creates it with the permissions `mode` if it doesn't exist. If these give others no access,
+    /// they also lose it to an existing file.
+    pub(crate) fn open(path: &Path, rotation: Option<LogRotation>, mode: u32) -> io::Result<LogFile> {
         let (file, size) = open(path, mode)?;
-        let rotation =
-            rotation.map(|rotation| Rotation { max_size: rotation.max_size, backups: Backups::new(path, rotation) });
-        Ok(LogFile {
-            path: path.to_owned(),
-            mode,
-            rotation,
-            current: Mutex::new(Current { file, size, cleaning: None }),
-        })
+        let backups = rotation.map(|rotation| Backups::new(path, rotation));
+        Ok(LogFile { path: path.to_owned(), mode, backups, file, size, cleaning: None })
     }
 
     /// Appends a line. Starts a new file first if the line would exceed the maximum size.
@@ -64,10 +40,9 @@ impl LogFile {
     /// # Errors
     /// Returns an error if the line can't be written or the file can't be rotated. If the rotation fails, the file
     /// continues to grow, and the next attempt is made when it has grown by its maximum size again.
-    pub(super) fn write(&self, line: &[u8]) -> io::Result<()> {
-        let mut current = self.current.lock();
-        let rotated = self.rotate_for(line.len(), &mut current);
-        current.append(line)?;
+    pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        let rotated = self.make_room(line.len());
+        self.append(line)?;
         rotated
     }
 
@@ -75,48 +50,57 @@ impl LogFile {
     ///
     /// # Errors
     /// Returns an error if the file can't be rotated. It then continues to grow, as described for [`LogFile::write`].
-    pub(crate) fn make_room(&self, bytes: usize) -> io::Result<()> {
-        self.rotate_for(bytes, &mut self.current.lock())
+    pub(crate) fn make_room(&mut self, bytes: usize) -> io::Result<()> {
+        match &self.backups {
+            Some(backups) if self.size > 0 && self.size + bytes as u64 > backups.rotation.max_size => {
+                self.size = 0;
+                self.rotate(backups.clone())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Appends all of `lines`, or nothing.
     ///
     /// # Errors
     /// Returns an error if the lines can't be written. They can be appended again later.
-    pub(crate) fn append(&self, lines: &[u8]) -> io::Result<()> {
-        self.current.lock().append(lines)
-    }
-
-    fn rotate_for(&self, bytes: usize, current: &mut Current) -> io::Result<()> {
-        match &self.rotation {
-            Some(rotation) if current.size > 0 && current.size + bytes as u64 > rotation.max_size => {
-                current.size = 0;
-                self.rotate(&rotation.backups, current)
+    pub(crate) fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        let mut written = 0;
+        while written < lines.len() {
+            match self.file.write(&lines[written..]) {
+                Ok(count @ 1..) => written += count,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                failed => {
+                    if written > 0
+                        && let Ok(metadata) = self.file.metadata()
+                    {
+                        // Pipes and devices can't be truncated.
+                        let _ = self.file.set_len(metadata.len().saturating_sub(written as u64));
+                    }
+                    return failed.and(Err(ErrorKind::WriteZero.into()));
+                }
             }
-            _ => Ok(()),
         }
+        self.size += written as u64;
+        Ok(())
     }
 
     /// Opens the path again, because the file may have been moved by another program.
     ///
     /// # Errors
     /// Returns an error if the path can't be opened. The previous file then remains in use.
-    pub(crate) fn reopen(&self) -> io::Result<()> {
-        let mut current = self.current.lock();
-        let (permissions, is_new) = (current.file.metadata()?.permissions(), !self.path.exists());
-        (current.file, current.size) = open(&self.path, self.mode)?;
-        if is_new { current.file.set_permissions(permissions) } else { Ok(()) }
+    pub(crate) fn reopen(&mut self) -> io::Result<()> {
+        let (permissions, is_new) = (self.file.metadata()?.permissions(), !self.path.exists());
+        (self.file, self.size) = open(&self.path, self.mode)?;
+        if is_new { self.file.set_permissions(permissions) } else { Ok(()) }
     }
 
-    fn rotate(&self, backups: &Backups, current: &mut Current) -> io::Result<()> {
-        let permissions = current.file.metadata()?.permissions();
+    fn rotate(&mut self, backups: Backups) -> io::Result<()> {
+        let permissions = self.file.metadata()?.permissions();
         let backup = backups.next(Timestamp::now());
-        match fs::rename(&self.path, &backup) {
-            // The file was already moved by another program, so only a new one is needed.
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        current.file = match open(&self.path, self.mode) {
+        // If another program has moved the file, only a new one is needed.
+        unless_missing(fs::rename(&self.path, &backup))?;
+        self.file = match open(&self.path, self.mode) {
             Ok((file, _)) => file,
             Err(error) => {
                 // Logging continues in the old file, which gets its name back if it was moved.
@@ -124,54 +108,24 @@ impl LogFile {
                 return Err(error);
             }
         };
-        current.file.set_permissions(permissions)?;
+        self.file.set_permissions(permissions)?;
         // Only one cleanup runs at a time. The next one handles files that it misses.
-        if current.cleaning.as_ref().is_none_or(JoinHandle::is_finished) {
-            let backups = backups.clone();
+        if self.cleaning.as_ref().is_none_or(JoinHandle::is_finished) {
             let clean = move || {
                 if let Err(error) = backups.clean(Timestamp::now()) {
                     tracing::warn!(%error, "can't remove or compress old log files");
                 }
             };
-            current.cleaning = Some(thread::Builder::new().name("log-rotation".to_owned()).spawn(clean)?);
+            self.cleaning = Some(thread::Builder::new().name("log-rotation".to_owned()).spawn(clean)?);
         }
         Ok(())
     }
 }
 
-impl Drop for Current {
+impl Drop for LogFile {
     fn drop(&mut self) {
         // No thread may outlive a server inside another program.
         self.cleaning.take().map(JoinHandle::join);
-    }
-}
-
-impl Current {
-    /// Appends all bytes. If that fails, for example because the disk is full, removes those that were written.
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let mut rest = bytes;
-        while !rest.is_empty() {
-            let written = match self.file.write(rest) {
-                Ok(0) => Err(ErrorKind::WriteZero.into()),
-                Err(error) if error.kind() == ErrorKind::Interrupted => Ok(0),
-                written => written,
-            };
-            match written {
-                Ok(written) => rest = rest.get(written..).unwrap_or_default(),
-                Err(error) => {
-                    let written = (bytes.len() - rest.len()) as u64;
-                    if written > 0
-                        && let Ok(metadata) = self.file.metadata()
-                    {
-                        // Pipes and devices can't be truncated.
-                        let _ = self.file.set_len(metadata.len().saturating_sub(written));
-                    }
-                    return Err(error);
-                }
-            }
-        }
-        self.size += bytes.len() as u64;
-        Ok(())
     }
 }
 
@@ -214,7 +168,7 @@ mod tests {
         let path = directory.path().join("test.log");
         fs::write(&path, "before\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        let log = LogFile::open(&path, rotation(12)).unwrap();
+        let mut log = LogFile::open(&path, rotation(12), 0o666).unwrap();
         for line in ["one\n", "two\n", "three\n", "longer than a file\n", "four\n"] {
             log.write(line.as_bytes()).unwrap();
         }
@@ -227,7 +181,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("logs").join("test.log");
         fs::create_dir(path.parent().unwrap()).unwrap();
-        let log = LogFile::open(&path, rotation(8)).unwrap();
+        let mut log = LogFile::open(&path, rotation(8), 0o666).unwrap();
         log.write(b"one two\n").unwrap();
         // The path no longer exists, but the file is still open.
         let moved = directory.path().join("moved");
@@ -241,7 +195,7 @@ mod tests {
     fn a_moved_log_file_is_reopened() {
         let directory = tempfile::tempdir().unwrap();
         let (path, moved) = (directory.path().join("test.log"), directory.path().join("moved"));
-        let log = LogFile::open(&path, None).unwrap();
+        let mut log = LogFile::open(&path, None, 0o666).unwrap();
         log.write(b"one\n").unwrap();
         fs::rename(&path, &moved).unwrap();
         log.write(b"two\n").unwrap();
@@ -257,7 +211,7 @@ mod tests {
         const LOG: &str = "STENTOR_TEST_LIMITED_LOG";
         let line = [&[b'x'; 299][..], b"\n"].concat();
         if let Some(path) = std::env::var_os(LOG) {
-            let log = LogFile::open_private(Path::new(&path), None).unwrap();
+            let mut log = LogFile::open(Path::new(&path), None, 0o666).unwrap();
             let written = (0..10).take_while(|_| log.append(&line).is_ok()).count();
             assert!((1..10).contains(&written));
             assert!(log.append(&line).is_err());

@@ -51,14 +51,14 @@ impl Limiter {
     /// Returns whether to log this line.
     pub(super) fn admit(&mut self, place: Identifier, line: &Record) -> bool {
         let place = self.places.entry(place).or_insert_with(|| Place {
-            level: line.level(),
-            caller: line.caller().to_owned(),
+            level: line.level,
+            caller: line.caller.clone(),
             logged: 0,
             bytes: 0,
             messages: HashMap::new(),
         });
         let has_room = place.logged < SAME_PLACE && place.bytes < PLACE_BYTES;
-        let message = if has_room || place.messages.contains_key(line.msg()) { line.msg() } else { OTHERS };
+        let message = if has_room || place.messages.contains_key(&line.msg) { &line.msg } else { OTHERS };
         let count = place.messages.entry(message.to_owned()).or_default();
         let is_admitted = has_room && count.logged < SAME_MESSAGE;
         if is_admitted {

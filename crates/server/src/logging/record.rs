@@ -18,10 +18,10 @@ const TRUNCATED: &str = "... (truncated)";
 
 #[derive(Debug)]
 pub(super) struct Record {
-    level: &'static str,
+    pub(super) level: &'static str,
     ts: String,
-    caller: String,
-    msg: String,
+    pub(super) caller: String,
+    pub(super) msg: String,
     fields: Vec<(String, Value)>,
 }
 
@@ -50,18 +50,6 @@ impl Record {
         self
     }
 
-    pub(super) fn level(&self) -> &'static str {
-        self.level
-    }
-
-    pub(super) fn caller(&self) -> &str {
-        &self.caller
-    }
-
-    pub(super) fn msg(&self) -> &str {
-        &self.msg
-    }
-
     fn add(&mut self, name: &str, value: Value) {
         let name = if RESERVED.contains(&name) { format!("{name}_") } else { name.to_owned() };
         self.fields.push((name, value));
@@ -69,10 +57,8 @@ impl Record {
 
     /// Formats the line as JSON, including the line break.
     pub(super) fn json(&self) -> String {
-        let mut out = String::with_capacity(256);
         // The JSON is written manually to keep the fields in a readable order.
-        let _ = write!(
-            out,
+        let mut out = format!(
             "{{\"level\":\"{}\",\"ts\":\"{}\",\"caller\":{},\"msg\":{}",
             self.level,
             self.ts,
@@ -127,10 +113,6 @@ impl Visit for Record {
 
     fn record_f64(&mut self, field: &Field, value: f64) {
         self.add(field.name(), value.into());
-    }
-
-    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        self.record_debug(field, &format_args!("{value}"));
     }
 }
 

@@ -4,10 +4,10 @@ use super::*;
 
 fn config(path: impl Into<std::path::PathBuf>) -> LogConfig {
     let outputs = vec![LogOutput::File(path.into())];
-    LogConfig { level: LogLevel::Info, format: LogFormat::Json, outputs, rotation: None }
+    LogConfig { level: LevelFilter::INFO, format: LogFormat::Json, outputs, rotation: None }
 }
 
-fn lines(format: LogFormat, level: LogLevel, log: impl FnOnce()) -> Vec<String> {
+fn lines(format: LogFormat, level: LevelFilter, log: impl FnOnce()) -> Vec<String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let config = LogConfig { level, format, ..config(file.path()) };
     let subscriber = tracing_subscriber::registry().with(Logger::open(&config).unwrap());
@@ -18,7 +18,7 @@ fn lines(format: LogFormat, level: LogLevel, log: impl FnOnce()) -> Vec<String> 
 #[test]
 fn a_line_is_one_json_object() {
     let error = io::Error::other("disk \"full\"\nreally");
-    let lines = lines(LogFormat::Json, LogLevel::Info, || {
+    let lines = lines(LogFormat::Json, LevelFilter::INFO, || {
         tracing::info!(count = 3, ratio = 0.5, ok = true, who = %"me", level = "x", "ready to\tserve");
         tracing::warn!(error = &error as &dyn std::error::Error, "two\nlines");
         tracing::debug!("not this");
@@ -48,14 +48,16 @@ fn log_levels_are_respected() {
         tracing::info!(target: "h2::codec", "of another crate");
         tracing::warn!(target: "h2::codec", "of another crate");
     };
-    for (level, count) in [(LogLevel::Debug, 5), (LogLevel::Info, 4), (LogLevel::Warn, 3), (LogLevel::Error, 1)] {
+    for (level, count) in
+        [(LevelFilter::DEBUG, 5), (LevelFilter::INFO, 4), (LevelFilter::WARN, 3), (LevelFilter::ERROR, 1)]
+    {
         assert_eq!(lines(LogFormat::Json, level, log).len(), count, "{level:?}");
     }
 }
 
 #[test]
 fn console_lines_have_no_colors() {
-    let lines = lines(LogFormat::Console, LogLevel::Info, || tracing::info!(n = 1, "one\ntwo"));
+    let lines = lines(LogFormat::Console, LevelFilter::INFO, || tracing::info!(n = 1, "one\ntwo"));
     assert_eq!(lines.len(), 1);
     assert!(lines[0].ends_with("\tone two\t{\"n\":1}"), "{}", lines[0]);
     assert!(!lines[0].contains('\u{1b}'));
@@ -82,7 +84,7 @@ fn repeated_log_lines_are_suppressed() {
         }
         tracing::info!("another line");
     };
-    let lines = lines(LogFormat::Json, LogLevel::Debug, log);
+    let lines = lines(LogFormat::Json, LevelFilter::DEBUG, log);
     let count = |what: &str| lines.iter().filter(|line| line.contains(what)).count();
     assert_eq!(count("a client did this"), 10);
     assert_eq!(count("wanted in full"), 1_000);
@@ -94,7 +96,7 @@ fn the_log_is_limited_in_bytes() {
     for unit in ["a", "\0", "\"", "é"] {
         let long = unit.repeat(100_000);
         let error = io::Error::other(long.clone());
-        let lines = lines(LogFormat::Json, LogLevel::Info, || {
+        let lines = lines(LogFormat::Json, LevelFilter::INFO, || {
             for n in 0..100 {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(text = long, shown = %long, debug = ?long, error, last = n, "{n} {long}");
