@@ -53,18 +53,18 @@ pub fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
 
 /// Returns the settings that may have been derived from others, as in the configuration file.
 fn summary(config: &Config) -> String {
-    let mut text = format!("name: {}\n", config.name);
+    let mut text = format!("name: {}\n", config.node.name);
     if let Some(journal) = &config.journal {
         let _ = writeln!(text, "journal: {}\njournal-cluster: {}", journal.address(), journal.cluster);
     }
-    if !config.is_in_memory() && !config.has_temporary_cache() {
+    if !config.node.is_in_memory && !config.has_temporary_cache() {
         let _ = writeln!(text, "data-dir: {}", config.data_dir.display());
     }
     for (flag, urls) in [
         ("listen-client-urls", &config.listen_client_urls),
-        ("advertise-client-urls", &config.advertise_client_urls),
+        ("advertise-client-urls", &config.node.advertise_client_urls),
         ("listen-peer-urls", &config.listen_peer_urls),
-        ("initial-advertise-peer-urls", &config.initial_advertise_peer_urls),
+        ("initial-advertise-peer-urls", &config.node.initial_advertise_peer_urls),
     ] {
         if config.journal.is_some() && urls.is_empty() {
             continue;
@@ -77,7 +77,7 @@ fn summary(config: &Config) -> String {
 /// Checks that no two listeners need the same socket. The URLs of one flag may share one.
 fn addresses(config: &Config) -> Checked {
     // A single member does without the default peer URL if it is taken.
-    let needs_peers = config.listens_for_peers || config.initial_cluster.len() > 1;
+    let needs_peers = config.listens_for_peers || config.node.initial_cluster.len() > 1;
     let mut earlier: Vec<(&str, &Url)> = Vec::new();
     for (flag, urls) in [
         ("listen-client-urls", &config.listen_client_urls[..]),
@@ -98,13 +98,14 @@ fn addresses(config: &Config) -> Checked {
 
 fn client_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
     let Some(settings) = &config.client_tls else { return Ok(()) };
-    certificates(settings, &config.advertise_client_urls, warnings)
+    certificates(settings, &config.node.advertise_client_urls, warnings)
 }
 
 fn peer_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
     let Some(settings) = &config.peer_tls else { return Ok(()) };
-    certificates(settings, &config.initial_advertise_peer_urls, warnings)?;
-    let connects = config.initial_cluster.len() > 1 && config.initial_cluster.values().flatten().any(Url::is_secure);
+    certificates(settings, &config.node.initial_advertise_peer_urls, warnings)?;
+    let connects =
+        config.node.initial_cluster.len() > 1 && config.node.initial_cluster.values().flatten().any(Url::is_secure);
     if connects && settings.trusted_ca.is_none() && matches!(settings.certificate, OwnCertificate::Files(_)) {
         return Err(TlsError::NoAuthority.into());
     }
@@ -132,7 +133,7 @@ fn certificates(settings: &TlsConfig, advertised: &[Url], warnings: &mut Vec<Str
 
 /// Checks that the data directory is neither etcd's nor that of a newer version or another kind of member.
 fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
-    if config.is_in_memory() || config.has_temporary_cache() {
+    if config.node.is_in_memory || config.has_temporary_cache() {
         return Ok(());
     }
     if std::fs::read_dir(&config.data_dir).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
@@ -148,7 +149,7 @@ fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
 
 /// Checks that the directories exist or can be created.
 fn directories(config: &Config, warnings: &mut Vec<String>) -> Checked {
-    let data = [&config.data_dir, &config.wal_dir].into_iter().filter(|_| !config.is_in_memory());
+    let data = [&config.data_dir, &config.wal_dir].into_iter().filter(|_| !config.node.is_in_memory);
     for directory in data.chain(config.snapshots.as_ref().map(|snapshots| &snapshots.directory)) {
         let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
         if !existing.is_dir() {

@@ -130,13 +130,13 @@ impl Member {
         metrics: Metrics,
         stop: &CancellationToken,
     ) -> Result<Member, MemberError> {
-        let (settings, of_node) = (config.node(), metrics.node.clone());
+        let of_node = metrics.node.clone();
         let (received, (node, mut running)) = match origin {
             Origin::Raft { storage, joined } => {
-                (storage.received.clone(), Node::start(storage, &settings, environment, of_node, joined, stop)?)
+                (storage.received.clone(), Node::start(storage, &config.node, environment, of_node, joined, stop)?)
             }
             Origin::Journal { attached, received } => {
-                (received, Node::start_on_journal(*attached, &settings, environment, of_node, stop)?)
+                (received, Node::start_on_journal(*attached, &config.node, environment, of_node, stop)?)
             }
         };
         let hub = Hub::new(node.store().mvcc(), config.hub());

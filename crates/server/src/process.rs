@@ -43,7 +43,7 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
     info!(
         version = version::STENTOR_VERSION,
         etcd_version = version::ETCD_VERSION,
-        name = config.name,
+        name = config.node.name,
         data_dir = %config.data_dir.display(),
         journal = config.journal.as_ref().map(tracing::field::display),
         "starting"

@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Creates the client for the source. It connects when it is used.
 pub(crate) fn source(config: &Config, relay: &RelayConfig) -> Result<Source, stentor_client::Error> {
-    let name = client_name(config.advertise_client_urls.first().map_or("", |url| url.as_str()));
+    let name = client_name(config.node.advertise_client_urls.first().map_or("", |url| url.as_str()));
     let source = Source::new(client(relay, &relay.source).name(name).build()?).with_directory(relay.directory.clone());
     Ok(source.with_prefix(relay.prefix.clone()).keep_diverged_copy(relay.keeps_diverged_copy))
 }

@@ -39,7 +39,7 @@ impl Copy {
 
     async fn of(source: Source, disks: &Disks) -> Copy {
         let mut config = Config::from_flags(&[]).unwrap();
-        config.cluster_id = Some(source.newest().await.unwrap().cluster_id());
+        config.node.cluster_id = Some(source.newest().await.unwrap().cluster_id());
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
         let server = Instance::new(disks.storage().unwrap(), &config, environment).unwrap();
         let relay = Relay::new(server.member.node.clone(), source, RelayMetrics::default());

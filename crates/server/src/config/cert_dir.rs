@@ -155,12 +155,14 @@ mod tests {
     fn derived(hosts: &[&str], flags: &[&str]) -> String {
         let config = load(hosts, flags).unwrap();
         let urls = [
-            config.initial_advertise_peer_urls,
-            config.advertise_client_urls,
+            config.node.initial_advertise_peer_urls,
+            config.node.advertise_client_urls,
             config.listen_peer_urls,
             config.listen_client_urls,
         ];
-        urls.iter().flatten().fold(config.name, |text, url| text + " " + url.as_str().strip_prefix("https://").unwrap())
+        urls.iter()
+            .flatten()
+            .fold(config.node.name, |text, url| text + " " + url.as_str().strip_prefix("https://").unwrap())
     }
 
     #[test]
@@ -188,7 +190,7 @@ mod tests {
             let error = load(hosts, &[cluster]).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
-        assert_eq!(load(&both, &[CLUSTER, "--name=b"]).unwrap().name, "b");
+        assert_eq!(load(&both, &[CLUSTER, "--name=b"]).unwrap().node.name, "b");
     }
 
     #[test]

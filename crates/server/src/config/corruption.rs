@@ -31,7 +31,7 @@ mod tests {
     #[test]
     fn every_feature_gate_has_a_flag() {
         let checks = |args: &[&str]| {
-            let CorruptionChecks { initial, newest, compacted } = ok(args).corruption_checks;
+            let CorruptionChecks { initial, newest, compacted } = ok(args).node.corruption_checks;
             (initial, newest.map(|it| it.as_secs()), compacted.map(|it| it.as_secs()))
         };
         assert_eq!(checks(&[]), (false, None, None));
@@ -61,6 +61,6 @@ mod tests {
         assert_eq!(warnings, ["--feature-gates: OfTheFuture has no effect in this version"]);
         let acts = ["--corrupt-check-time=1h", "--compact-hash-check-enabled", "--initial-corrupt-check"];
         assert_eq!(run(&acts, &[]).unwrap().1, Vec::<String>::new());
-        assert_eq!(ok(&acts).corruption_checks.newest, Some(Duration::from_secs(3600)));
+        assert_eq!(ok(&acts).node.corruption_checks.newest, Some(Duration::from_secs(3600)));
     }
 }

@@ -5,7 +5,6 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 
 use stentor_transport::Url;
 use stentor_transport::tls_config::OwnCertificate;
@@ -62,7 +61,7 @@ impl Embedding {
         }
         let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
         let mut config = journal::journal(&values, &|_| None, config)?;
-        if config.initial_cluster.values().flatten().any(|url| url.port() == 0) {
+        if config.node.initial_cluster.values().flatten().any(|url| url.port() == 0) {
             return Err(usage(
                 "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`",
             ));
@@ -82,7 +81,7 @@ impl Embedding {
             }
         }
         if self.is_in_memory {
-            config.data_dir = PathBuf::new();
+            config.keep_in_memory();
         }
         warnings.extend(values.unread().map(|name| format!("--{name} has no effect in this server")));
         Ok((config, warnings))
@@ -181,8 +180,8 @@ mod tests {
     #[test]
     fn an_embedded_server_has_no_sockets_by_default() {
         let (config, warnings) = load(&[]).unwrap();
-        assert!(config.is_in_memory() && config.listen_client_urls.is_empty() && config.listen_peer_urls.is_empty());
-        assert_eq!((texts(&config.advertise_client_urls), warnings), (vec![NOWHERE], vec![]));
+        assert!(config.node.is_in_memory && config.listen_client_urls.is_empty() && config.listen_peer_urls.is_empty());
+        assert_eq!((texts(&config.node.advertise_client_urls), warnings), (vec![NOWHERE], vec![]));
     }
 
     #[test]
@@ -191,8 +190,8 @@ mod tests {
         assert_eq!(texts(&config.listen_peer_urls), ["http://10.0.0.1:1"]);
         let (config, _) =
             load(&["--listen-peer-urls=http://10.0.0.1:1", "--listen-client-urls=http://[::1]:2"]).unwrap();
-        assert_eq!(texts(&config.initial_advertise_peer_urls), ["http://10.0.0.1:1"]);
-        assert_eq!(texts(&config.advertise_client_urls), ["http://[::1]:2"]);
+        assert_eq!(texts(&config.node.initial_advertise_peer_urls), ["http://10.0.0.1:1"]);
+        assert_eq!(texts(&config.node.advertise_client_urls), ["http://[::1]:2"]);
     }
 
     #[test]
@@ -245,6 +244,6 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "name: a\nmax-txn-ops: 7\n").unwrap();
         let (config, warnings) = load(&["--name=b", &format!("--config-file={}", file.path().display())]).unwrap();
-        assert_eq!((&*config.name, config.max_txn_ops, warnings), ("b", 7, vec![]));
+        assert_eq!((&*config.node.name, config.node.max_txn_ops, warnings), ("b", 7, vec![]));
     }
 }

@@ -68,12 +68,12 @@ mod tests {
             (&["--experimental-enable-lease-checkpoint=false"], false),
         ];
         for (args, expected) in cases {
-            assert_eq!(ok(args).lease_checkpoints, expected, "{args:?}");
+            assert_eq!(ok(args).node.lease_checkpoints, expected, "{args:?}");
             assert_eq!(run(args, &[]).unwrap().1, Vec::<String>::new(), "{args:?}");
         }
         let contradiction = error(&["--feature-gates=LeaseCheckpoint=false,LeaseCheckpointPersist=true"]);
         assert!(contradiction.to_string().contains("needs LeaseCheckpoint"), "{contradiction}");
         let (config, warnings) = run(&["--feature-gates=LeaseCheckpointPersist=false"], &[]).unwrap();
-        assert!(config.lease_checkpoints && warnings[0].contains("always survive"), "{warnings:?}");
+        assert!(config.node.lease_checkpoints && warnings[0].contains("always survive"), "{warnings:?}");
     }
 }

@@ -111,12 +111,12 @@ impl Config {
     /// Returns whether [`Config::data_dir`] is only the parent of a temporary directory.
     #[cfg(feature = "rocksdb")]
     pub(crate) fn has_temporary_cache(&self) -> bool {
-        !self.is_in_memory() && self.journal.as_ref().is_some_and(|journal| journal.is_temporary)
+        !self.node.is_in_memory && self.journal.as_ref().is_some_and(|journal| journal.is_temporary)
     }
 
     fn use_journal(&mut self, journal: JournalConfig) {
-        (self.listen_peer_urls, self.initial_advertise_peer_urls, self.peer_tls) = Default::default();
-        self.initial_cluster = [(self.name.clone(), Vec::new())].into();
+        (self.listen_peer_urls, self.node.initial_advertise_peer_urls, self.peer_tls) = Default::default();
+        self.node.initial_cluster = [(self.node.name.clone(), Vec::new())].into();
         if journal.is_temporary {
             self.data_dir = std::env::temp_dir();
         }

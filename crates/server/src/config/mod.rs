@@ -33,7 +33,6 @@ mod tokens;
 mod transport;
 mod values;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -46,8 +45,6 @@ pub(crate) use memory::default_cache_bytes;
 pub use relay::RelayConfig;
 pub use snapshots::SnapshotConfig;
 
-use stentor_history::Retention;
-use stentor_node::{AutoCompaction, CorruptionChecks, Quota, TokenKind};
 use stentor_transport::tls_config::TlsConfig;
 use stentor_transport::{BrowserRules, Keepalive, Url};
 use tracing::level_filters::LevelFilter;
@@ -117,8 +114,8 @@ pub enum JournalCommand {
 /// Validated settings of the server.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Name of this member.
-    pub name: String,
+    /// Settings of the member.
+    pub node: stentor_node::Settings,
     /// Data directory, which is created if it doesn't exist. Empty if the data is in memory.
     pub data_dir: PathBuf,
     /// Directory of the write-ahead log.
@@ -139,66 +136,22 @@ pub struct Config {
     pub client_tls: Option<TlsConfig>,
     /// TLS settings for peers. Always present if a peer URL of this member uses TLS.
     pub peer_tls: Option<TlsConfig>,
-    /// Client URLs announced to the cluster, unchanged.
-    pub advertise_client_urls: Vec<Url>,
     /// Addresses that serve other members.
     pub listen_peer_urls: Vec<Url>,
     /// False if the peer URLs are only defaults: a single member then runs without them if the port is taken.
     pub listens_for_peers: bool,
-    /// Peer URLs of this member in a new cluster, unchanged.
-    pub initial_advertise_peer_urls: Vec<Url>,
-    /// Initial members of a new cluster, or the members to ask when joining one, by name. Includes this member.
-    pub initial_cluster: BTreeMap<String, Vec<Url>>,
-    /// Makes this member a cluster of its own, although it was one of several members.
-    pub force_new_cluster: bool,
-    /// Highest cluster version that this member supports. It has no flag: tests use it to imitate other releases.
-    pub supported_version: u32,
-    /// Distinguishes clusters with the same names and URLs.
-    pub initial_cluster_token: String,
-    /// Refuses membership changes that endanger the majority.
-    pub strict_reconfig_check: bool,
     /// Lets a learner serve watches and serializable reads.
     pub learner_serves: bool,
-    /// Maximum number of learners.
-    pub max_learners: u32,
     /// Determines whether a member without data creates a cluster or joins one.
     pub initial_cluster_state: InitialClusterState,
-    /// Id of a new cluster; `None` for a random one.
-    pub cluster_id: Option<u64>,
-    /// Id of a new member; `None` for a random one.
-    pub member_id: Option<u64>,
-    /// Time without a leader before an election. The TTL of a lease is at least one and a half of it.
-    pub election_timeout: Duration,
-    /// Time between two heartbeats of the leader.
-    pub heartbeat_interval: Duration,
     /// Time after which systemd is told that the server has started, even if it still waits for its cluster.
     pub wait_cluster_ready_timeout: Duration,
-    /// Approximate number of log entries that may have to be applied again after a crash.
-    pub snapshot_count: u64,
-    /// Log entries kept for members that lag, although they need not be applied again here.
-    pub snapshot_catchup_entries: u64,
-    /// Never deletes log entries.
-    pub keeps_log: bool,
-    /// Space quota of the store. Writes that need more space are refused.
-    pub quota: Quota,
-    /// Maximum number of operations in a transaction, per level and list.
-    pub max_txn_ops: usize,
-    /// Maximum size of a write in bytes.
-    pub max_request_bytes: usize,
-    /// Maximum memory for large answers that are being sent to clients, in bytes.
-    pub max_answer_bytes: u64,
     /// Maximum memory for unanswered requests, and for responses that clients have not read, in bytes.
     pub max_buffer_bytes: usize,
-    /// Memory for caches of key-value pairs, in bytes.
-    pub cache_bytes: usize,
     /// Maximum number of concurrent streams on one client connection.
     pub max_concurrent_streams: u32,
     /// Keepalive settings of client connections.
     pub keepalive: Keepalive,
-    /// Retention of history.
-    pub auto_compaction: AutoCompaction,
-    /// Limits for keeping compacted history; `None` to keep none.
-    pub history_retention: Option<Retention>,
     /// Settings of scheduled snapshots, if there are any.
     pub snapshots: Option<SnapshotConfig>,
     /// Prefix whose largest parts are exported as metrics.
@@ -207,20 +160,6 @@ pub struct Config {
     pub watch_progress_notify_interval: Duration,
     /// Lag above which a watcher counts as slow; 0 disables this.
     pub slow_watcher_time: Duration,
-    /// Revisions deleted in one step of a compaction; at least 1.
-    pub compaction_batch_limit: usize,
-    /// Pause between two steps of a compaction.
-    pub compaction_sleep_interval: Duration,
-    /// When members are compared with each other.
-    pub corruption_checks: CorruptionChecks,
-    /// Preserves the remaining time of leases across restarts and leader changes.
-    pub lease_checkpoints: bool,
-    /// Kind of the tokens that users get when they log in.
-    pub tokens: TokenKind,
-    /// Cost of bcrypt for new passwords.
-    pub bcrypt_cost: u32,
-    /// Requests that take longer to apply are logged.
-    pub warning_apply_duration: Duration,
     /// Calls that take longer are logged.
     pub warning_unary_request_duration: Duration,
     /// Level of detail of the metrics.
@@ -229,10 +168,6 @@ pub struct Config {
     pub log: LogConfig,
     /// Settings of the audit log, if there is one.
     pub audit: Option<AuditConfig>,
-    /// Stores the user with each change even without an audit log. It has no flag: the demo uses it.
-    pub records_users: bool,
-    /// Doesn't wait for the disk: a crash of the machine loses acknowledged writes.
-    pub unsafe_no_fsync: bool,
     /// Continues to serve reads after a disk failure, instead of ending the process.
     pub read_only_after_disk_failure: bool,
     /// Replaces damaged or lost data with that of the other members, instead of ending the process.
@@ -364,7 +299,7 @@ impl Config {
         }
         // A browser can't connect to all addresses.
         let is_alike = |other: &&Url| other.socket().is_none() && other.is_secure() == url.is_secure();
-        Some(match self.advertise_client_urls.iter().filter(is_alike).find(|other| other.port() == url.port()) {
+        Some(match self.node.advertise_client_urls.iter().filter(is_alike).find(|other| other.port() == url.port()) {
             Some(advertised) => format!("{advertised}/ui/"),
             None => format!("{}://localhost:{}/ui/", if url.is_secure() { "https" } else { "http" }, url.port()),
         })

@@ -13,7 +13,7 @@ impl Config {
     pub(crate) fn warn_about_quota(&self, used_bytes: u64) {
         // A relay copies whatever its source has, and a member in memory has no directory.
         let (Quota::Bytes(quota_bytes), None, Some(free_bytes)) =
-            (self.quota, &self.relay, crate::files::free_bytes(&self.data_dir))
+            (self.node.quota, &self.relay, crate::files::free_bytes(&self.data_dir))
         else {
             return;
         };

@@ -55,10 +55,10 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
     if !cfg!(feature = "tls") && source.iter().any(|endpoint| endpoint.starts_with("https://")) {
         return Err(usage("an https:// source needs the feature `tls` of stentor-server: enable it".into()));
     }
-    if config.history_retention.is_some() {
+    if config.node.history_retention.is_some() {
         return Err(usage("a relay reads history from its source: set --history-retention there".into()));
     }
-    if values.is_given("wal-dir") || config.force_new_cluster {
+    if values.is_given("wal-dir") || config.node.force_new_cluster {
         return Err(usage("`stentor relay` doesn't support --wal-dir and --force-new-cluster: remove them".into()));
     }
     if config.initial_cluster_state != InitialClusterState::New {
@@ -68,7 +68,7 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
                 .into(),
         ));
     }
-    let is_cluster = config.initial_cluster.len() > 1;
+    let is_cluster = config.node.initial_cluster.len() > 1;
     if is_cluster && (values.path("data-dir").is_none() || !values.text("prefix").is_empty()) {
         return Err(usage("a relay with several members in --initial-cluster needs --data-dir and no --prefix".into()));
     }
@@ -93,7 +93,7 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
         config.listen_peer_urls.clear();
     }
     if !values.is_given("auto-compaction-retention") {
-        config.auto_compaction = AutoCompaction::UntilPromoted(HISTORY);
+        config.node.auto_compaction = AutoCompaction::UntilPromoted(HISTORY);
     }
     match &relay.directory {
         Some(directory) => {
@@ -101,10 +101,10 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
             config.wal_dir = config.data_dir.join("log");
         }
         None => {
-            config.data_dir = PathBuf::new();
-            config.snapshot_catchup_entries = 1;
+            config.keep_in_memory();
+            config.node.snapshot_catchup_entries = 1;
             if values.uint("stentor-cache-bytes") == 0 {
-                config.cache_bytes = config.cache_bytes.min(CACHE_BYTES_IN_MEMORY);
+                config.node.cache_bytes = config.node.cache_bytes.min(CACHE_BYTES_IN_MEMORY);
             }
         }
     }
@@ -146,11 +146,11 @@ mod tests {
     #[test]
     fn a_relay_keeps_its_copy_in_memory_or_apart_from_other_data() {
         let config = ok(&["relay", "--source=a:1"]);
-        assert!(config.node().is_in_memory);
-        assert_eq!(config.auto_compaction, AutoCompaction::UntilPromoted(HISTORY));
+        assert!(&config.node.is_in_memory);
+        assert_eq!(config.node.auto_compaction, AutoCompaction::UntilPromoted(HISTORY));
         let config = ok(&["relay", "--source=a:1", "--data-dir=/d", "--auto-compaction-retention=1h"]);
         assert_eq!(config.relay.unwrap().directory, Some("/d".into()));
         assert_eq!((config.data_dir, config.wal_dir), ("/d/node".into(), "/d/node/log".into()));
-        assert_eq!(config.auto_compaction, AutoCompaction::Periodic(Duration::from_secs(3600)));
+        assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(Duration::from_secs(3600)));
     }
 }

@@ -4,6 +4,8 @@ mod reference;
 
 use std::io::Write as _;
 
+use stentor_node::{AutoCompaction, Quota, TokenKind};
+
 use super::*;
 
 pub(super) fn run(args: &[&str], env: &[(&str, &str)]) -> Result<(Config, Vec<String>), ConfigError> {
@@ -40,22 +42,22 @@ pub(super) fn run_file(text: &str, args: &[&str], env: &[(&str, &str)]) -> Resul
 #[test]
 fn defaults_match_etcd() {
     let config = ok(&[]);
-    assert_eq!(config.name, "default");
+    assert_eq!(config.node.name, "default");
     assert_eq!(config.data_dir, PathBuf::from("default.etcd"));
     assert_eq!(config.listen_client_urls[0].as_str(), "http://localhost:2379");
-    assert_eq!(config.advertise_client_urls[0].as_str(), "http://localhost:2379");
-    assert_eq!(config.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
-    assert_eq!(config.quota, Quota::Bytes(8 << 30));
-    assert_eq!(config.max_txn_ops, 128);
-    assert_eq!(config.max_request_bytes, 1_572_864);
+    assert_eq!(config.node.advertise_client_urls[0].as_str(), "http://localhost:2379");
+    assert_eq!(config.node.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
+    assert_eq!(config.node.quota, Quota::Bytes(8 << 30));
+    assert_eq!(config.node.max_txn_ops, 128);
+    assert_eq!(config.node.max_request_bytes, 1_572_864);
     assert_eq!(config.max_concurrent_streams, u32::MAX);
-    assert_eq!(config.auto_compaction, AutoCompaction::Off);
+    assert_eq!(config.node.auto_compaction, AutoCompaction::Off);
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
     assert_eq!(config.slow_watcher_time, Duration::from_secs(10));
-    assert_eq!(config.election_timeout, Duration::from_secs(1));
+    assert_eq!(config.node.election_timeout, Duration::from_secs(1));
     assert_eq!(config.keepalive.interval, Some(Duration::from_secs(7200)));
     assert_eq!(config.log.outputs, [LogOutput::Stderr]);
-    assert_eq!(config.cluster_id, None);
+    assert_eq!(config.node.cluster_id, None);
 }
 
 #[test]
@@ -67,9 +69,9 @@ fn flags_have_several_notations() {
         &["-max-txn-ops=7"],
         &["--max-txn-ops", "9", "--max-txn-ops", "8", "-max-txn-ops=7"],
     ] {
-        assert_eq!(ok(args).max_txn_ops, 7, "{args:?}");
+        assert_eq!(ok(args).node.max_txn_ops, 7, "{args:?}");
     }
-    assert_eq!(ok(&["--quota-backend-bytes", "-1"]).quota, Quota::Unlimited);
+    assert_eq!(ok(&["--quota-backend-bytes", "-1"]).node.quota, Quota::Unlimited);
     for (args, want) in [
         (&["--unsafe-no-fsync"][..], true),
         (&["-unsafe-no-fsync"], true),
@@ -78,7 +80,7 @@ fn flags_have_several_notations() {
         (&["--unsafe-no-fsync", "--unsafe-no-fsync=0"], false),
         (&["--unsafe-no-fsync=F", "--unsafe-no-fsync=T"], true),
     ] {
-        assert_eq!(ok(args).unsafe_no_fsync, want, "{args:?}");
+        assert_eq!(ok(args).node.unsafe_no_fsync, want, "{args:?}");
     }
 }
 
@@ -92,10 +94,10 @@ fn small_test_values_are_accepted() {
         "--quota-backend-bytes=53248",
         "--max-concurrent-streams=3",
     ]);
-    assert_eq!(config.compaction_batch_limit, 10);
-    assert_eq!(config.election_timeout, Duration::from_millis(271));
+    assert_eq!(config.node.compaction_batch_limit, 10);
+    assert_eq!(config.node.election_timeout, Duration::from_millis(271));
     assert_eq!(config.watch_progress_notify_interval, Duration::from_millis(100));
-    assert_eq!(config.quota, Quota::Bytes(53_248));
+    assert_eq!(config.node.quota, Quota::Bytes(53_248));
     assert_eq!(config.max_concurrent_streams, 3);
 }
 
@@ -104,7 +106,7 @@ fn deprecated_flag_names_are_aliases() {
     let config = ok(&["--experimental-watch-progress-notify-interval=5s"]);
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
     let config = ok(&["--experimental-compaction-batch-limit=5", "--compaction-batch-limit=6"]);
-    assert_eq!(config.compaction_batch_limit, 6);
+    assert_eq!(config.node.compaction_batch_limit, 6);
     assert_eq!(error(&["--experimental-data-dir=x"]).exit_code(), 2);
     let (_, warnings) = run(&["--experimental-set-member-localaddr=true"], &[]).unwrap();
     assert_eq!(warnings, ["--experimental-set-member-localaddr has no effect in this version"]);
@@ -188,7 +190,7 @@ fn unsafe_settings_exit_with_status_1() {
 
 #[test]
 fn settings_of_tokens_are_checked() {
-    assert_eq!(ok(&["--auth-token-ttl=7"]).tokens, TokenKind::Simple(Duration::from_secs(7)));
+    assert_eq!(ok(&["--auth-token-ttl=7"]).node.tokens, TokenKind::Simple(Duration::from_secs(7)));
     for args in [
         &["--auth-token=other"][..],
         &["--auth-token=jwt"],
@@ -210,7 +212,7 @@ fn signed_tokens_use_the_keys_in_files() {
     std::fs::write(&key, "a secret").unwrap();
     let flag = format!("--auth-token=jwt,sign-method=HS512,priv-key={},ttl=1m30s,other=1", key.display());
     let (config, warnings) = run(&[&flag], &[]).unwrap();
-    let TokenKind::Jwt(settings) = config.tokens else { panic!("{:?}", config.tokens) };
+    let TokenKind::Jwt(settings) = config.node.tokens else { panic!("{:?}", config.node.tokens) };
     assert_eq!((&*settings.sign_method, settings.ttl), ("HS512", Duration::from_secs(90)));
     assert!(warnings.len() == 1 && warnings[0].contains("other"), "{warnings:?}");
     assert!(!format!("{settings:?}").contains("secret"));
@@ -223,7 +225,7 @@ fn a_cluster_of_one_is_fine() {
         "--initial-cluster=m=http://127.0.0.1:1,m=http://127.0.0.1:2",
         "--initial-cluster-state=existing",
     ]);
-    let urls: Vec<_> = config.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
+    let urls: Vec<_> = config.node.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
     assert_eq!(urls, ["http://127.0.0.1:1", "http://127.0.0.1:2"]);
     assert_eq!(config.initial_cluster_state, InitialClusterState::Existing);
     assert_eq!(config.data_dir, PathBuf::from("m.etcd"));
@@ -232,12 +234,16 @@ fn a_cluster_of_one_is_fine() {
 #[test]
 fn the_members_of_a_cluster_are_read_by_name() {
     let config = ok(&["--name=b", "--initial-cluster=c=http://c:1,b=http://b:1,c=http://c:2", "--max-learners=3"]);
-    let found: Vec<_> =
-        config.initial_cluster.iter().map(|(name, urls)| (&name[..], urls.iter().map(Url::as_str).collect())).collect();
+    let found: Vec<_> = config
+        .node
+        .initial_cluster
+        .iter()
+        .map(|(name, urls)| (&name[..], urls.iter().map(Url::as_str).collect()))
+        .collect();
     assert_eq!(found, [("b", vec!["http://b:1"]), ("c", vec!["http://c:1", "http://c:2"])]);
-    assert_eq!(config.initial_advertise_peer_urls[0].as_str(), "http://b:1");
-    assert_eq!((&config.initial_cluster_token[..], config.max_learners), ("etcd-cluster", 3));
-    assert!(config.strict_reconfig_check && !config.listens_for_peers);
+    assert_eq!(config.node.initial_advertise_peer_urls[0].as_str(), "http://b:1");
+    assert_eq!((&config.node.initial_cluster_token[..], config.node.max_learners), ("etcd-cluster", 3));
+    assert!(config.node.strict_reconfig_check && !config.listens_for_peers);
 }
 
 #[test]
@@ -284,9 +290,9 @@ fn flags_of_the_replicated_log_act() {
     let args =
         ["--snapshot-count=10", "--snapshot-catchup-entries=11", "--heartbeat-interval=29", "--election-timeout=271"];
     let (config, warnings) = run(&args, &[]).unwrap();
-    assert_eq!(config.election_timeout, Duration::from_millis(271));
-    assert_eq!(config.heartbeat_interval, Duration::from_millis(29));
-    assert_eq!((config.snapshot_count, config.snapshot_catchup_entries), (10, 11));
+    assert_eq!(config.node.election_timeout, Duration::from_millis(271));
+    assert_eq!(config.node.heartbeat_interval, Duration::from_millis(29));
+    assert_eq!((config.node.snapshot_count, config.node.snapshot_catchup_entries), (10, 11));
     assert_eq!(config.wal_dir, config.data_dir.join("log"));
     assert_eq!(ok(&["--wal-dir=/fast"]).wal_dir, PathBuf::from("/fast"));
     assert_eq!(warnings, Vec::<String>::new());
@@ -316,14 +322,14 @@ fn every_flag_of_the_table_parses() {
 fn flags_override_stentor_and_etcd_variables() {
     let etcd = ("ETCD_NAME", "etcd");
     let stentor = ("STENTOR_NAME", "stentor");
-    assert_eq!(run(&[], &[etcd]).unwrap().0.name, "etcd");
-    assert_eq!(run(&[], &[stentor, etcd]).unwrap().0.name, "stentor");
-    assert_eq!(run(&["--name=flag"], &[stentor, etcd]).unwrap().0.name, "flag");
-    assert_eq!(run(&[], &[("ETCD_NAME", "")]).unwrap().0.name, "default");
+    assert_eq!(run(&[], &[etcd]).unwrap().0.node.name, "etcd");
+    assert_eq!(run(&[], &[stentor, etcd]).unwrap().0.node.name, "stentor");
+    assert_eq!(run(&["--name=flag"], &[stentor, etcd]).unwrap().0.node.name, "flag");
+    assert_eq!(run(&[], &[("ETCD_NAME", "")]).unwrap().0.node.name, "default");
     let (config, _) = run(&[], &[("ETCD_EXPERIMENTAL_COMPACTION_BATCH_LIMIT", "3")]).unwrap();
-    assert_eq!(config.compaction_batch_limit, 3);
+    assert_eq!(config.node.compaction_batch_limit, 3);
     let (config, _) = run(&[], &[("STENTOR_CLUSTER_ID", "0xff"), ("STENTOR_MEMBER_ID", "5")]).unwrap();
-    assert_eq!((config.cluster_id, config.member_id), (Some(255), Some(5)));
+    assert_eq!((config.node.cluster_id, config.node.member_id), (Some(255), Some(5)));
 }
 
 #[test]
@@ -378,27 +384,27 @@ fn a_config_file_replaces_flags_and_variables() {
     let (config, warnings) =
         run_file(text, &["--max-txn-ops=1", "--name=flag"], &[("ETCD_MAX_REQUEST_BYTES", "1"), ("ETCD_X", "1")])
             .unwrap();
-    assert_eq!(config.name, "from-file");
-    assert_eq!((config.max_txn_ops, config.max_request_bytes), (128, 1_572_864));
+    assert_eq!(config.node.name, "from-file");
+    assert_eq!((config.node.max_txn_ops, config.node.max_request_bytes), (128, 1_572_864));
     assert_eq!(config.listen_client_urls.len(), 2);
     assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(5));
     assert_eq!(config.keepalive.interval, Some(Duration::from_secs(3)));
-    assert!(config.unsafe_no_fsync);
-    assert_eq!(config.quota, Quota::Bytes(53_248));
-    assert_eq!(config.auto_compaction, AutoCompaction::Periodic(Duration::from_secs(300)));
+    assert!(config.node.unsafe_no_fsync);
+    assert_eq!(config.node.quota, Quota::Bytes(53_248));
+    assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(Duration::from_secs(300)));
     assert_eq!(config.log.outputs, [LogOutput::Stderr, LogOutput::File("/tmp/x.log".into())]);
-    assert_eq!(config.heartbeat_interval, Duration::from_millis(50));
+    assert_eq!(config.node.heartbeat_interval, Duration::from_millis(50));
     assert!(warnings.len() == 3 && warnings[1].ends_with("or use STENTOR_NAME"), "{warnings:?}");
-    assert_eq!(run_file(text, &[], &[("STENTOR_NAME", "own")]).unwrap().0.name, "own");
+    assert_eq!(run_file(text, &[], &[("STENTOR_NAME", "own")]).unwrap().0.node.name, "own");
 
     let by_variable = file("name: by-variable");
     let path = by_variable.path().to_str().unwrap();
-    assert_eq!(run(&[], &[("ETCD_CONFIG_FILE", path)]).unwrap().0.name, "by-variable");
-    assert_eq!(run_file("", &[], &[]).unwrap().0.name, "default");
+    assert_eq!(run(&[], &[("ETCD_CONFIG_FILE", path)]).unwrap().0.node.name, "by-variable");
+    assert_eq!(run_file("", &[], &[]).unwrap().0.node.name, "default");
 
     // On the command line, this flag requires --advertise-client-urls.
     let (config, _) = run_file("listen-client-urls: http://0.0.0.0:2379", &[], &[]).unwrap();
-    assert_eq!(config.advertise_client_urls, ok(&[]).advertise_client_urls);
+    assert_eq!(config.node.advertise_client_urls, ok(&[]).node.advertise_client_urls);
 }
 
 #[test]
@@ -412,9 +418,12 @@ fn the_schema_of_etcd_is_accepted_and_other_keys_are_reported() {
                 peer-transport-security: {auto-tls: true}\n";
     let (config, warnings) = run_file(text, &[], &[]).unwrap();
     let default = ok(&[]);
-    assert_eq!((&*config.name, config.quota, config.snapshot_catchup_entries), ("k3s", Quota::Bytes(8 << 30), 9));
+    assert_eq!(
+        (&*config.node.name, config.node.quota, config.node.snapshot_catchup_entries),
+        ("k3s", Quota::Bytes(8 << 30), 9)
+    );
     assert_eq!(config.listen_client_urls, default.listen_client_urls);
-    assert_eq!(config.initial_cluster_token, default.initial_cluster_token);
+    assert_eq!(config.node.initial_cluster_token, default.node.initial_cluster_token);
     assert!(config.peer_tls.unwrap().compares_addresses);
     let unknown: Vec<_> =
         warnings.iter().filter_map(|line| line.split_once("unknown key ")?.1.split(' ').next()).collect();
@@ -439,11 +448,11 @@ fn sizes_and_times_have_units_in_every_source() {
     let week = Duration::from_secs(7 * 86_400);
     for loaded in [run(&flags.each_ref().map(String::as_str), &[]), run(&[], &variables), run_file(&text, &[], &[])] {
         let (config, _) = loaded.unwrap();
-        assert_eq!((config.quota, config.max_request_bytes), (Quota::Bytes(8_000_000_000), 2 << 20));
-        assert_eq!(config.history_retention.unwrap().age, week);
-        assert_eq!(config.auto_compaction, AutoCompaction::Periodic(week));
-        assert_eq!((config.election_timeout, config.max_txn_ops), (Duration::from_secs(2), 256));
-        assert_eq!(config.tokens, TokenKind::Simple(Duration::from_secs(3600)));
+        assert_eq!((config.node.quota, config.node.max_request_bytes), (Quota::Bytes(8_000_000_000), 2 << 20));
+        assert_eq!(config.node.history_retention.unwrap().age, week);
+        assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(week));
+        assert_eq!((config.node.election_timeout, config.node.max_txn_ops), (Duration::from_secs(2), 256));
+        assert_eq!(config.node.tokens, TokenKind::Simple(Duration::from_secs(3600)));
     }
 }
 
@@ -478,7 +487,7 @@ fn retention_is_hours_durations_or_a_count() {
         (&["--auto-compaction-mode=revision", "--auto-compaction-retention=0"], AutoCompaction::Off),
         (&["--auto-compaction-mode=revision", "--auto-compaction-retention=9"], AutoCompaction::Revisions(9)),
     ] {
-        assert_eq!(ok(args).auto_compaction, want, "{args:?}");
+        assert_eq!(ok(args).node.auto_compaction, want, "{args:?}");
     }
 }
 

@@ -49,13 +49,13 @@ impl Config {
 
     /// Returns the maximum size of a request message in bytes.
     pub fn max_message_bytes(&self) -> usize {
-        self.max_request_bytes + MESSAGE_OVERHEAD_BYTES
+        self.node.max_request_bytes + MESSAGE_OVERHEAD_BYTES
     }
 
     /// Returns the settings of the service Watch.
     pub(crate) fn watch(&self) -> WatchSettings {
         WatchSettings {
-            max_request_bytes: self.max_request_bytes,
+            max_request_bytes: self.node.max_request_bytes,
             progress_interval: self.watch_progress_notify_interval,
         }
     }
@@ -81,7 +81,7 @@ impl Config {
         Settings {
             max_concurrent_streams: None,
             keepalive: PEER_KEEPALIVE,
-            max_message_bytes: self.node().max_message_bytes(),
+            max_message_bytes: self.node.max_message_bytes(),
             // A budget of its own, so that clients can't cause members to be disconnected.
             max_buffer_bytes: self.max_buffer_bytes,
             slow_call: self.warning_unary_request_duration,

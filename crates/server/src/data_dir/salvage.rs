@@ -295,7 +295,7 @@ impl Salvage<'_> {
                 })
         };
         let store = &candidates.iter().find(is_next).unwrap_or(present).store;
-        if let Err(error) = stentor_node::diagnose(store, log, &config.node()) {
+        if let Err(error) = stentor_node::diagnose(store, log, &config.node) {
             return Some(error.to_string());
         }
         log.filter(|log| log.hard_state().commit > log.last().index).map(|_| "the log contradicts itself".to_owned())
@@ -341,8 +341,8 @@ impl Salvage<'_> {
             Some(Ownership { cluster_id, id, name, peer_urls, .. }) => (cluster_id.0, id.0, name, peer_urls),
             None => {
                 let some_id = || (Environment::system().random)().max(1);
-                let urls = config.initial_advertise_peer_urls.iter().map(ToString::to_string);
-                (some_id(), some_id(), config.name.clone(), urls.collect())
+                let urls = config.node.initial_advertise_peer_urls.iter().map(ToString::to_string);
+                (some_id(), some_id(), config.node.name.clone(), urls.collect())
             }
         };
         let identity = Identity { cluster_id, member_id: id, log_id: self.named_log(), ..Identity::default() };

@@ -57,7 +57,9 @@ fn config(address: SocketAddr) -> Result<Config, BoxError> {
          --auto-compaction-retention={KEPT_HOURS}h --stentor-cache-bytes=4MiB --bcrypt-cost=4"
     );
     let embedding = Embedding { flags: vec![flags.split(' ').map(str::to_owned).collect()], is_in_memory: true };
-    Ok(Config { records_users: true, ..embedding.load(None)?.0 })
+    let (mut config, _) = embedding.load(None)?;
+    config.node.records_users = true;
+    Ok(config)
 }
 
 async fn serve(config: Config, is_displaced: bool) -> Result<(), BoxError> {

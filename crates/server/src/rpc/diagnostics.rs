@@ -44,7 +44,7 @@ impl Diagnostics {
             client_listeners: clients.map(|url| listener(url, config.client_tls.as_ref())).collect(),
             peer_listeners: config.listen_peer_urls.iter().map(|url| listener(url, config.peer_tls.as_ref())).collect(),
             slow_log_sync_ms: SLOW_SYNC.as_millis() as u64,
-            skips_syncs: config.unsafe_no_fsync,
+            skips_syncs: config.node.unsafe_no_fsync,
             journal: config.journal.as_ref().map(ToString::to_string).unwrap_or_default(),
             ..DiagnosticsResponse::default()
         };

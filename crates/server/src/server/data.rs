@@ -77,7 +77,7 @@ pub(super) struct Opened {
 
 /// Returns the data for a run. `disks` are used if it is in memory.
 pub(super) fn of(config: &Config, disks: &Disks) -> Result<Box<dyn Data>, Failure> {
-    match config.is_in_memory() {
+    match config.node.is_in_memory {
         true => Ok(Box::new(Memory::new(disks.clone(), &std::convert::identity))),
         #[cfg(feature = "rocksdb")]
         false => Ok(Box::<super::directory::Directory>::default()),
@@ -92,7 +92,7 @@ pub(super) fn of(config: &Config, disks: &Disks) -> Result<Box<dyn Data>, Failur
 /// Returns the configuration with the place of the data, which is a subdirectory if a relay has created it.
 pub(super) fn locate(config: Config) -> Result<Config, Failure> {
     #[cfg(feature = "rocksdb")]
-    if !config.is_in_memory() && config.journal.is_none() {
+    if !config.node.is_in_memory && config.journal.is_none() {
         return Ok(crate::data_dir::copy::locate_data(&config)?.into_owned());
     }
     Ok(config)
@@ -161,7 +161,7 @@ impl Data for Memory<'_> {
                 matches!(damage, Failure::Member(MemberError::Node(StartError::Damaged(Damage::LogOfAnother))));
             let mut remembered = self.remembered.clone().filter(|_| !is_foreign).unwrap_or_default();
             remembered.log = remembered.log.filter(|_| damage.spares_log());
-            let joined = stentor_node::rejoin(&config.node(), dialer, &remembered).await;
+            let joined = stentor_node::rejoin(&config.node, dialer, &remembered).await;
             let joined =
                 joined.map_err(|cause| damage.unrepaired(format!("this member can't be repaired: {cause}")))?;
             if joined.kept_log.is_none() {

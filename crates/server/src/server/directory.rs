@@ -42,11 +42,11 @@ impl Data for Directory {
                 copy::prepare(config, relay)?;
             }
             let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
-            let storage = directory.open(is_joining, config.cache_bytes)?;
+            let storage = directory.open(is_joining, config.node.cache_bytes)?;
             if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
                 repair::ensure_same_cluster(config, dialer, &member).await?;
             }
-            if config.force_new_cluster
+            if config.node.force_new_cluster
                 && let Some(member) = directory.contents()?.ownership()
             {
                 stentor_node::ensure_no_majority(&member.others, dialer, member.cluster_id.0).await?;
@@ -65,7 +65,7 @@ impl Data for Directory {
         Ok(self
             .of_raft
             .insert(DataDir::lock(&config.data_dir, &config.wal_dir)?)
-            .open_log(engine, config.cache_bytes)?)
+            .open_log(engine, config.node.cache_bytes)?)
     }
 
     fn rejoin<'a>(
@@ -94,7 +94,7 @@ impl Data for Directory {
             if is_damaged {
                 cache.remove()?;
             }
-            Ok(cache.open(config.cache_bytes)?)
+            Ok(cache.open(config.node.cache_bytes)?)
         })
     }
 

@@ -38,10 +38,10 @@ pub(super) async fn introduce(
     let asking = async {
         // Creating a new cluster next to an existing one would divert writes from it.
         if config.initial_cluster_state == InitialClusterState::Existing {
-            return stentor_node::join(&config.node(), dialer).await.map(Some);
+            return stentor_node::join(&config.node, dialer).await.map(Some);
         }
-        if config.initial_cluster.len() > 1 {
-            stentor_node::ensure_new(&config.node(), dialer).await?;
+        if config.node.initial_cluster.len() > 1 {
+            stentor_node::ensure_new(&config.node, dialer).await?;
         }
         Ok(None)
     };
@@ -61,9 +61,9 @@ async fn wait_for_others(
     metrics: &Metrics,
     peers: Vec<Bound>,
 ) -> Result<Option<Joined>, Failure> {
-    let (settings, may_create) = (config.node(), has_no_snapshots(config).await);
+    let may_create = has_no_snapshots(config).await;
     let answer = match may_create {
-        true => stentor_node::without_data(&settings),
+        true => stentor_node::without_data(&config.node),
         false => Status::unavailable("this member has no data, but may have scheduled snapshots: see its log"),
     };
     let server = Server::new(config.peer_transport(), metrics.transport.clone(), CancellationToken::new());
@@ -77,7 +77,7 @@ async fn wait_for_others(
     )?;
     let joined = tokio::select! {
         biased;
-        joined = stentor_node::create_or_join(&settings, dialer, may_create) => joined,
+        joined = stentor_node::create_or_join(&config.node, dialer, may_create) => joined,
         never = report_waiting(config, host) => match never {},
     };
     server.shutdown(STOP_TIME).await;
@@ -94,7 +94,7 @@ pub(super) async fn report_waiting(config: &Config, host: &Host) -> Infallible {
 /// Returns false if scheduled snapshots show that this member has had data, or might show that.
 async fn has_no_snapshots(config: &Config) -> bool {
     let Some(directory) = config.snapshots.as_ref().map(|snapshots| &snapshots.directory) else { return true };
-    let (path, name) = (directory.clone(), config.name.clone());
+    let (path, name) = (directory.clone(), config.node.name.clone());
     let listed = timeout(LIST_TIME, spawn_blocking(move || snapshots::exist(&path, &name))).await;
     match listed.ok().and_then(Result::ok).unwrap_or_else(|| Err(std::io::ErrorKind::TimedOut.into())) {
         Ok(false) => return true,

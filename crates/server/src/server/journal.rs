@@ -35,10 +35,10 @@ pub(super) async fn open(
         warn!(error = %damage, "replacing the damaged cache from the database");
     }
     let storage = data.open_cache(config, damage.is_some()).await?;
-    let (received, settings) = (storage.received.clone(), config.node());
+    let received = storage.received.clone();
     let attached = tokio::select! {
         biased;
-        attached = attach(storage, journal.database(), &settings, environment) => attached.map_err(MemberError::Node)?,
+        attached = attach(storage, journal.database(), &config.node, environment) => attached.map_err(MemberError::Node)?,
         never = report_waiting(config, host) => match never {},
     };
     Ok(Origin::Journal { attached: Box::new(attached), received })

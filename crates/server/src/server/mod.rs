@@ -312,7 +312,7 @@ fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failur
         }
         return ended.map_err(|failure| failure.with_cache(is_needed.then_some(&path)));
     }
-    let cache = (!config.is_in_memory()).then(|| config.data_dir.clone());
+    let cache = (!config.node.is_in_memory).then(|| config.data_dir.clone());
     keep_running(config, host, threads).map_err(|failure| failure.with_cache(cache.as_deref()))
 }
 

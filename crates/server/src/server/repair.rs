@@ -109,11 +109,10 @@ pub(super) async fn rejoin(
     let sockets = (ClientSockets::bind(config, patience).await?, bind(&config.listen_metrics_urls, patience).await?);
     let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), sockets.0, sockets.1)?;
 
-    let settings = config.node();
     let joined = tokio::select! {
-        joined = stentor_node::rejoin(&settings, dialer, &remembered) => joined,
+        joined = stentor_node::rejoin(&config.node, dialer, &remembered) => joined,
         never = explain_delay(config, host) => match never {},
-        () = sleep(settings.store_patience()), if remembered.log.is_some() => {
+        () = sleep(config.node.store_patience()), if remembered.log.is_some() => {
             standby.stop().await;
             return Ok(None);
         }
@@ -155,25 +154,25 @@ async fn lock_when_closed(config: &Config) -> Result<DataDir, DataDirError> {
 
 /// Refuses to start if the data and the flags describe different clusters. Only the operator knows which is wanted.
 pub(super) async fn ensure_same_cluster(config: &Config, dialer: &Dialer, member: &Ownership) -> Result<(), JoinError> {
-    let mut advertised = config.initial_advertise_peer_urls.iter();
+    let mut advertised = config.node.initial_advertise_peer_urls.iter();
     let has_same_url = advertised.any(|url| member.peer_urls.iter().any(|own| own == url.as_str()));
-    let is_unexpectedly_alone = member.others.is_empty() && config.initial_cluster.len() > 1;
+    let is_unexpectedly_alone = member.others.is_empty() && config.node.initial_cluster.len() > 1;
     // Usually the flags match the data, and the start needn't wait for other members.
-    if config.force_new_cluster || (has_same_url && !is_unexpectedly_alone) {
+    if config.node.force_new_cluster || (has_same_url && !is_unexpectedly_alone) {
         return Ok(());
     }
-    stentor_node::ensure_cluster(&config.node(), dialer, member.cluster_id.0).await
+    stentor_node::ensure_cluster(&config.node, dialer, member.cluster_id.0).await
 }
 
 /// Returns the reason not to ask the other members, if there is one.
 fn obstacle(config: &Config, member: Option<&Ownership>, earlier: Vec<PathBuf>) -> Option<Unrepaired> {
     // The flags may still name the members that a node has left behind.
-    let is_alone = member.map_or(config.initial_cluster.len() == 1, |member| member.others.is_empty());
+    let is_alone = member.map_or(config.node.initial_cluster.len() == 1, |member| member.others.is_empty());
     if is_alone && member.map_or(config.relay.is_some(), |member| member.is_copy) {
         Some(Unrepaired::Copy { salvage: salvage(config) })
     } else if is_alone {
         Some(Unrepaired::Alone { salvage: salvage(config) })
-    } else if config.force_new_cluster {
+    } else if config.node.force_new_cluster {
         Some(Unrepaired::Forced { salvage: salvage(config) })
     } else if !config.auto_repair {
         Some(Unrepaired::TurnedOff)

@@ -43,7 +43,7 @@ impl ClientSockets {
             sockets.iter().for_each(|bound| urls[bound.index].choose_port(bound.socket.local_addr().port()));
         }
         let listening = &config.listen_client_urls;
-        for (number, url) in config.advertise_client_urls.iter_mut().enumerate() {
+        for (number, url) in config.node.advertise_client_urls.iter_mut().enumerate() {
             url.choose_port(listening.get(number).or(listening.first()).map_or(0, Url::port));
         }
     }
@@ -51,7 +51,7 @@ impl ClientSockets {
 
 /// Binds the peer sockets. A single member without explicit peer URLs runs without them if the default ports are taken.
 pub(super) async fn bind_peers(config: &Config, patience: Instant) -> std::io::Result<Vec<Bound>> {
-    let may_do_without = !config.listens_for_peers && config.initial_cluster.len() == 1;
+    let may_do_without = !config.listens_for_peers && config.node.initial_cluster.len() == 1;
     // The client ports were free, and the kernel releases all ports of a killed process together, so there is no need
     // to wait.
     let patience = if may_do_without { Instant::now() } else { patience };

@@ -172,7 +172,7 @@ async fn attempt(
         if let Some(source) = &source {
             // The responses of a relay carry the ID of the source.
             let id = relay::cluster_id(source).await;
-            config.to_mut().cluster_id = Some(id);
+            config.to_mut().node.cluster_id = Some(id);
         }
         // Either the cluster has another id now, or an earlier start was interrupted.
         if source.is_some() || !is_new {
@@ -221,7 +221,7 @@ async fn attempt_on_journal(
     let for_metrics = standby(ClientSockets { grpc: Vec::new(), http: Vec::new() }, metrics_only)?;
     let origin = journal::open(config, journal, data, environment, host, damage).await?;
     // Later runs must not accept another loss.
-    config.force_new_cluster = false;
+    config.node.force_new_cluster = false;
     for_metrics.stop().await;
     let metrics_only = bind(&config.listen_metrics_urls, Instant::now() + BIND_TIME).await?;
 

@@ -26,7 +26,7 @@ pub(super) fn for_clients(config: &Config) -> Result<Option<Acceptor>, TlsError>
 pub(super) fn for_peers(config: &Config, host: &Host) -> Result<Option<Acceptor>, TlsError> {
     let needed = config.listen_peer_urls.iter().any(Url::is_secure);
     let Some(tls) = config.peer_tls.as_ref().filter(|_| needed) else { return Ok(None) };
-    let initial: Vec<_> = config.initial_cluster.values().flatten().map(ToString::to_string).collect();
+    let initial: Vec<_> = config.node.initial_cluster.values().flatten().map(ToString::to_string).collect();
     let node = host.node.clone();
     Ok(Some(Acceptor::load(tls)?.with_members(move || {
         let current = stream::iter(node.lock().upgrade()).flat_map(|node| node.peer_urls());
@@ -38,12 +38,12 @@ pub(super) fn for_peers(config: &Config, host: &Host) -> Result<Option<Acceptor>
 /// Creates the dialer for connections to other members, if they may need TLS. Whether certificates are loaded depends
 /// only on the settings of this member, since other members may change their URLs.
 pub(super) fn dialer(config: &Config) -> Result<Option<Dialer>, TlsError> {
-    let urls = config.initial_cluster.values().flatten().chain(&config.listen_peer_urls);
+    let urls = config.node.initial_cluster.values().flatten().chain(&config.listen_peer_urls);
     let is_secure = urls.into_iter().any(Url::is_secure);
     let Some(tls) = config.peer_tls.as_ref().filter(|_| is_secure) else { return Ok(None) };
     Ok(Some(match PeerConnector::load(tls) {
         // A single-member cluster makes no outgoing connections yet.
-        Err(error @ TlsError::NoAuthority) if config.initial_cluster.len() == 1 => {
+        Err(error @ TlsError::NoAuthority) if config.node.initial_cluster.len() == 1 => {
             warn!(%error, "this node can't connect to other members");
             Dialer::without_tls(error.to_string())
         }

@@ -72,9 +72,9 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
         flags.extend(["--data-dir=copy", "--snapshot-count=20", "--snapshot-catchup-entries=5"].map(String::from));
     }
     let mut config = member::load_config(flags)?;
-    while config.cluster_id.is_none() && member::identity(&disks).is_none() {
+    while config.node.cluster_id.is_none() && member::identity(&disks).is_none() {
         match source.newest().await {
-            Ok(newest) => config.cluster_id = Some(newest.cluster_id()),
+            Ok(newest) => config.node.cluster_id = Some(newest.cluster_id()),
             Err(_) => sleep(Duration::from_secs(1)).await,
         }
     }

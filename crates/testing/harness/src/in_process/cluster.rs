@@ -137,7 +137,7 @@ impl TestCluster {
         let mut setup =
             Setup::on_disks(self.disks(number).clone(), &flags.collect::<Vec<_>>()).with_seed(number as u64);
         if let Some(version) = self.supported_versions.get(&number) {
-            setup.config.supported_version = *version;
+            setup.config.node.supported_version = *version;
         }
         if let Some(database) = &self.database {
             setup.config.use_database(database.connect());
@@ -204,7 +204,7 @@ impl TestCluster {
 
     /// Returns whether the other members allow this one to start as a new member.
     pub async fn may_start_as_new(&self, number: usize) -> bool {
-        let settings = self.setup(number, &self.members(), false).config.node();
+        let settings = self.setup(number, &self.members(), false).config.node;
         stentor_node::ensure_new(&settings, &self.dialer(number)).await.is_ok()
     }
 
