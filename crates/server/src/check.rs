@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::fmt::Write as _;
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -14,6 +14,7 @@ use stentor_transport::tls_config::{Allowed, OwnCertificate, TlsConfig};
 use crate::config::cert_dir::{MEMBER_NAME, is_certified};
 use crate::config::{Config, JournalConfig, LogOutput};
 use crate::data_dir::{Cache, Contents};
+use crate::process::{complain, print};
 use crate::relay;
 
 type Checked = Result<(), Box<dyn Error>>;
@@ -35,19 +36,14 @@ pub fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
     problems.dedup();
     warnings.sort();
     warnings.dedup();
-    // `println!` would panic if the reader of the output has gone.
-    let _ = std::io::stdout().write_all(summary(config).as_bytes());
-    for warning in &warnings {
-        let _ = writeln!(std::io::stderr(), "stentor: warning: {warning}");
-    }
-    for problem in &problems {
-        let _ = writeln!(std::io::stderr(), "stentor: {problem}");
-    }
+    print(&summary(config));
+    warnings.iter().for_each(|warning| complain(format!("warning: {warning}")));
+    problems.iter().for_each(complain);
     if !problems.is_empty() {
         return ExitCode::FAILURE;
     }
     let remark = if warnings.is_empty() { "" } else { ", apart from the warnings" };
-    let _ = writeln!(std::io::stdout(), "The configuration is valid{remark}.");
+    print(&format!("The configuration is valid{remark}.\n"));
     ExitCode::SUCCESS
 }
 

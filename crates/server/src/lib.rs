@@ -75,20 +75,20 @@ pub use stentor_client as client;
 // Hidden modules are public only for the binary and for this repository's tests. They may change at any time.
 
 // The process.
-#[cfg(all(feature = "binary", feature = "rocksdb"))]
+#[cfg(feature = "binary")]
 #[doc(hidden)]
 pub mod check;
-#[cfg(all(feature = "binary", feature = "rocksdb"))]
+#[cfg(feature = "binary")]
 #[doc(hidden)]
 pub mod demo;
 #[cfg(all(feature = "failpoints", feature = "binary", feature = "rocksdb"))]
 mod failpoints;
 #[doc(hidden)]
 pub mod logging;
-#[cfg(all(feature = "binary", feature = "rocksdb"))]
+#[cfg(feature = "binary")]
 #[doc(hidden)]
 pub mod process;
-#[cfg(all(feature = "binary", feature = "rocksdb"))]
+#[cfg(feature = "binary")]
 mod systemd;
 #[doc(hidden)]
 pub mod version;
@@ -98,11 +98,11 @@ pub mod version;
 pub mod config;
 #[cfg(feature = "rocksdb")]
 mod data_dir;
-#[cfg_attr(not(all(feature = "binary", feature = "rocksdb")), allow(dead_code))]
+#[cfg_attr(not(feature = "binary"), allow(dead_code))]
 mod descriptors;
 #[cfg_attr(not(feature = "rocksdb"), allow(dead_code))]
 mod files;
-#[cfg_attr(not(all(feature = "binary", feature = "rocksdb")), allow(dead_code))]
+#[cfg_attr(not(feature = "binary"), allow(dead_code))]
 mod private;
 mod relay;
 

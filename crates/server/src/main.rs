@@ -1,31 +1,42 @@
 //! The binary `stentor`.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 #[cfg(feature = "jemalloc")]
 use stentor_allocator as _;
 use stentor_server::config::{self, Command};
-use stentor_server::version;
+use stentor_server::{check, demo, process};
 
 fn main() -> ExitCode {
-    // `println!` would panic if the reader of the output has gone.
-    let (text, code) = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {
-        Ok(Command::Version) => (version::text(), 0),
-        Ok(Command::Help(text)) => (text, 0),
-        Ok(Command::Run { config, warnings }) => return stentor_server::process::run(&config, &warnings),
-        Ok(Command::Check { config, warnings }) => return stentor_server::check::run(&config, warnings),
-        Ok(Command::Salvage { config, is_forced }) => return stentor_server::process::salvage(&config, is_forced),
-        Ok(Command::Demo { listen }) => return stentor_server::demo::run(listen),
-        #[cfg(feature = "postgres")]
-        Ok(Command::Journal { command, journal }) => return stentor_server::process::journal(&command, &journal),
-        #[cfg(not(feature = "postgres"))]
-        Ok(Command::Journal { .. }) => unreachable!("--journal is refused without the feature"),
+    let command = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {
+        Ok(command) => command,
         Err(error) => {
-            let _ = writeln!(std::io::stderr(), "stentor: {error}");
-            return ExitCode::from(error.exit_code());
+            process::complain(&error);
+            return error.exit_code().into();
         }
     };
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    ExitCode::from(code)
+    let outcome = match command {
+        Command::Run { config, warnings } => return process::run(&config, &warnings),
+        Command::Check { config, warnings } => return check::run(&config, warnings),
+        Command::Print(text) => Ok(text),
+        Command::Salvage { config, is_forced } => process::salvage(&config, is_forced),
+        Command::Demo { listen } => match demo::run(listen) {
+            Ok(()) => return ExitCode::SUCCESS,
+            Err(error) => Err(format!("the demo has failed: {error}").into()),
+        },
+        #[cfg(feature = "postgres")]
+        Command::Journal { command, journal } => process::journal(&command, &journal),
+        #[cfg(not(feature = "postgres"))]
+        Command::Journal { .. } => unreachable!("--journal is refused without the feature"),
+    };
+    match outcome {
+        Ok(text) => {
+            process::print(&text);
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            process::complain(error);
+            ExitCode::FAILURE
+        }
+    }
 }

@@ -24,14 +24,26 @@ use crate::{Error, Server, descriptors, private, systemd, version};
 /// Maximum time for tasks and blocking calls to end after the shutdown. Only a large read can take that long.
 const RUNTIME_STOP_TIME: Duration = Duration::from_millis(200);
 
+/// The text that a command prints, or why it has failed.
+pub type Outcome = Result<String, Box<dyn std::error::Error>>;
+
+/// Writes to standard output. `print!` would panic if the reader has gone.
+pub fn print(text: &str) {
+    let _ = std::io::stdout().write_all(text.as_bytes());
+}
+
+/// Reports a problem on standard error, which may be closed.
+pub fn complain(problem: impl std::fmt::Display) {
+    let _ = writeln!(std::io::stderr(), "stentor: {problem}");
+}
+
 /// Runs the server until SIGTERM or SIGINT. Returns status 0 after an orderly stop, and 1 if the server could not start
 /// or its disk has failed.
 pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
     let log = match logging::init(&config.log) {
         Ok(log) => log,
         Err(error) => {
-            // The error can't be logged, and standard error may be missing too.
-            let _ = writeln!(std::io::stderr(), "stentor: can't open the log output: {error}");
+            complain(format!("can't open the log output: {error}"));
             return ExitCode::FAILURE;
         }
     };

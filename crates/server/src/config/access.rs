@@ -3,7 +3,7 @@
 use stentor_transport::{BrowserRules, HostCheck};
 
 use super::Config;
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::values::{Values, list};
 
 /// Stands for every origin or host.
@@ -23,9 +23,8 @@ pub(super) fn browser_rules(
         ));
     }
     let origins = named("cors").map(|text| {
-        BrowserRules::parse_origin(text).ok_or_else(|| {
-            ConfigError::Usage(format!("--cors: {text} is not an origin: write it as http://HOST or http://HOST:PORT"))
-        })
+        BrowserRules::parse_origin(text)
+            .ok_or_else(|| usage!("--cors: {text} is not an origin: write it as http://HOST or http://HOST:PORT"))
     });
     let mut hosts: Vec<_> = named("host-whitelist").map(str::to_owned).collect();
     let host_check = match has_any("host-whitelist") {

@@ -1,6 +1,6 @@
 //! The command line and the environment.
 
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::flags::{Flag, Kind, did_you_mean, find};
 use super::values::{Values, parse_bool};
 
@@ -39,22 +39,19 @@ pub(crate) fn read_args(args: &[String], values: &mut Values) -> Result<Asked, C
             "version" | "check-config" => {
                 let switch = if name == "version" { &mut version } else { &mut check };
                 let text = inline.as_deref().unwrap_or("true");
-                *switch = parse_bool(text)
-                    .ok_or_else(|| ConfigError::Usage(format!("--{name}={text} is neither true nor false")))?;
+                *switch = parse_bool(text).ok_or_else(|| usage!("--{name}={text} is neither true nor false"))?;
                 continue;
             }
             _ => {}
         }
         let flag = find(name).ok_or_else(|| {
             let meant = did_you_mean(name, |flag| format!("--{flag}"));
-            ConfigError::Usage(format!("flag provided but not defined: --{name} (--help lists all){meant}"))
+            usage!("flag provided but not defined: --{name} (--help lists all){meant}")
         })?;
         let value = match inline {
             Some(value) => value,
             None if flag.kind == Kind::Bool => "true".to_owned(),
-            None => {
-                rest.next().cloned().ok_or_else(|| ConfigError::Usage(format!("flag needs an argument: --{name}")))?
-            }
+            None => rest.next().cloned().ok_or_else(|| usage!("flag needs an argument: --{name}"))?,
         };
         values.set(flag, value, "command line")?;
     }
@@ -67,12 +64,12 @@ pub(crate) fn read_args(args: &[String], values: &mut Values) -> Result<Asked, C
 
 fn not_a_flag(arg: &str) -> ConfigError {
     match arg {
-        "gateway" | "grpc-proxy" => ConfigError::Usage(format!(
+        "gateway" | "grpc-proxy" => usage!(
             "the etcd command {arg} is not supported: use a relay instead, which serves reads and watches itself and \
              forwards the rest (`stentor relay --source=URL`)"
-        )),
-        "demo" => ConfigError::Usage("the demo takes none of the server's flags: run `stentor demo`".to_owned()),
-        _ => ConfigError::Usage(format!("{arg:?} is not a valid flag")),
+        ),
+        "demo" => usage!("the demo takes none of the server's flags: run `stentor demo`"),
+        _ => usage!("{arg:?} is not a valid flag"),
     }
 }
 

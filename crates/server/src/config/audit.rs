@@ -1,6 +1,6 @@
 //! Settings of the audit log: the `--audit-log` flags.
 
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::values::{Values, list};
 use super::{AuditConfig, log_rotation};
 use crate::audit::unescape;
@@ -13,18 +13,16 @@ pub(super) fn audit(values: &Values) -> Result<Option<AuditConfig>, ConfigError>
     let Some(path) = values.path("audit-log") else {
         let has_settings = values.bool("audit-log-reads")
             || values.bool("audit-log-required")
-            || ["audit-log-prefixes", "audit-log-rotation-config-json"]
-                .iter()
-                .any(|flag| !values.text(flag).is_empty());
+            || ["audit-log-prefixes", "audit-log-rotation-config-json"].iter().any(|flag| values.has(flag));
         return match has_settings {
-            true => Err(ConfigError::Usage("the --audit-log-... flags need --audit-log".into())),
+            true => Err(usage!("the --audit-log-... flags need --audit-log")),
             false => Ok(None),
         };
     };
     let prefixes = list(values.text("audit-log-prefixes")).map(|text| {
         unescape(text).ok_or_else(|| {
             let why = "write % as %25, and other bytes as % and two hexadecimal digits";
-            ConfigError::Usage(format!("--audit-log-prefixes: {text:?} is not a valid prefix: {why}"))
+            usage!("--audit-log-prefixes: {text:?} is not a valid prefix: {why}")
         })
     });
     Ok(Some(AuditConfig {

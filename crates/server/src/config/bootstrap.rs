@@ -47,7 +47,7 @@ fn relax(values: &mut Values, warnings: &mut Vec<String>) {
             warnings.push(format!("--{flag} is not supported, but not needed either, because this member has data"));
         }
     }
-    let has_tls = values.path("peer-cert-file").is_some() || values.bool("peer-auto-tls");
+    let has_tls = values.has("peer-cert-file") || values.bool("peer-auto-tls");
     let is_usable = |url: &&str| Url::parse_peer(url).is_ok_and(|url| has_tls || !url.is_secure());
     let name = values.text("name").to_owned();
     let (cluster, advertised) = (values.take(CLUSTER).unwrap_or_default(), values.take(OWN_URLS));

@@ -1,6 +1,6 @@
 //! Builds a validated [`Config`] from the given values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use stentor_transport::{Keepalive, Url};
 use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::is_same_address;
-use super::error::ConfigError;
-use super::flags::Effect;
+use super::error::{ConfigError, refused, usage};
+use super::flags::{self, Effect};
 use super::gates::Gates;
 use super::values::{Values, list, parse_bool, parse_duration};
 use super::{
@@ -32,8 +32,7 @@ const ELECTION_PER_HEARTBEAT: u64 = 5;
 
 pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
     refuse_unsafe(values)?;
-    warn_ignored(values, warnings);
-    warn_unsafe(values, warnings);
+    warn(values, warnings);
     let name = values.text("name").to_owned();
     let (data_dir, wal_dir) = directories(values);
     let election_timeout = election_timeout(values)?;
@@ -64,7 +63,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         snapshot_count: values.uint("snapshot-count"),
         snapshot_catchup_entries: values.uint("snapshot-catchup-entries"),
         keeps_log: values.bool("stentor-keep-log"),
-        quota: match values.int("quota-backend-bytes") {
+        quota: match values.text("quota-backend-bytes").parse::<i64>().unwrap_or(0) {
             0 => Quota::Bytes(DEFAULT_QUOTA_BYTES),
             bytes => u64::try_from(bytes).map_or(Quota::Unlimited, Quota::Bytes),
         },
@@ -138,7 +137,7 @@ pub(super) fn directories(values: &Values) -> (PathBuf, PathBuf) {
 fn history_retention(values: &Values) -> Result<Option<Retention>, ConfigError> {
     let (age, quota_bytes) = (values.duration("history-retention"), values.uint("history-quota-bytes"));
     if !age.is_zero() && quota_bytes == 0 {
-        return Err(ConfigError::Usage("--history-quota-bytes must be above 0".into()));
+        return Err(usage!("--history-quota-bytes must be above 0"));
     }
     Ok((!age.is_zero()).then_some(Retention { age, quota_bytes }))
 }
@@ -148,22 +147,19 @@ fn refuse_unsafe(values: &Values) -> Result<(), ConfigError> {
         // YAML reads `proxy: off` as false.
         let asks = !text.is_empty() && text != flag.default && parse_bool(text) != Some(false);
         if asks {
-            return Err(ConfigError::Refused(format!(
+            return Err(refused!(
                 "--{} is not supported, and ignoring it would be unsafe: remove it to start without this feature",
                 flag.name
-            )));
+            ));
         }
     }
     Ok(())
 }
 
-fn warn_ignored(values: &Values, warnings: &mut Vec<String>) {
+/// Adds warnings about settings that have no effect, or put data or the quorum at risk.
+fn warn(values: &Values, warnings: &mut Vec<String>) {
     let ignored = values.given_with(Effect::Ignored);
     warnings.extend(ignored.map(|(flag, _)| format!("--{} has no effect in this version", flag.name)));
-}
-
-/// Adds warnings about settings that put data or the quorum at risk.
-fn warn_unsafe(values: &Values, warnings: &mut Vec<String>) {
     if values.bool("unsafe-no-fsync") {
         warnings.push("--unsafe-no-fsync: acknowledged writes are lost if the machine fails".into());
     }
@@ -179,38 +175,30 @@ fn election_timeout(values: &Values) -> Result<Duration, ConfigError> {
     let heartbeat = values.uint("heartbeat-interval");
     let election = values.uint("election-timeout");
     if heartbeat == 0 || election == 0 {
-        return Err(ConfigError::Usage("--heartbeat-interval and --election-timeout must be greater than 0".into()));
+        return Err(usage!("--heartbeat-interval and --election-timeout must be greater than 0"));
     }
     if heartbeat.saturating_mul(ELECTION_PER_HEARTBEAT) > election {
-        return Err(ConfigError::Usage(format!(
+        return Err(usage!(
             "--election-timeout ({election} ms) must be at least {ELECTION_PER_HEARTBEAT} times --heartbeat-interval \
              ({heartbeat} ms)"
-        )));
+        ));
     }
     if election > MAX_ELECTION_MILLIS {
-        return Err(ConfigError::Usage(format!(
-            "--election-timeout ({election} ms) must be at most {MAX_ELECTION_MILLIS} ms"
-        )));
+        return Err(usage!("--election-timeout ({election} ms) must be at most {MAX_ELECTION_MILLIS} ms"));
     }
     Ok(Duration::from_millis(election))
 }
 
 fn listen_client_urls(values: &Values) -> Result<Vec<Url>, ConfigError> {
     if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
-        return Err(ConfigError::Usage(
-            "--advertise-client-urls is required when --listen-client-urls is set explicitly".into(),
-        ));
+        return Err(usage!("--advertise-client-urls is required when --listen-client-urls is set explicitly"));
     }
     let urls = values.listen_urls("listen-client-urls")?;
     if urls.is_empty() && !values.is_embedded {
-        return Err(ConfigError::Usage(
-            "--listen-client-urls is empty: set it to a URL such as http://0.0.0.0:2379".into(),
-        ));
+        return Err(usage!("--listen-client-urls is empty: set it to a URL such as http://0.0.0.0:2379"));
     }
     if values.urls("advertise-client-urls")?.is_empty() {
-        return Err(ConfigError::Usage(
-            "--advertise-client-urls is empty: set it to a URL such as http://HOST:2379".into(),
-        ));
+        return Err(usage!("--advertise-client-urls is empty: set it to a URL such as http://HOST:2379"));
     }
     Ok(urls)
 }
@@ -220,9 +208,9 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for item in list(values.text("initial-cluster")) {
         let Some((member, url)) = item.split_once('=') else {
-            return Err(ConfigError::Usage(format!("--initial-cluster: {item:?} is not in the form NAME=URL")));
+            return Err(usage!("--initial-cluster: {item:?} is not in the form NAME=URL"));
         };
-        let url = Url::parse_peer(url).map_err(|why| ConfigError::Usage(format!("--initial-cluster: {url} {why}")))?;
+        let url = Url::parse_peer(url).map_err(|why| usage!("--initial-cluster: {url} {why}"))?;
         members.entry(member.to_owned()).or_default().push(url);
     }
     let peers = values.peer_urls("initial-advertise-peer-urls")?;
@@ -230,9 +218,7 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
         return Ok([(name.to_owned(), peers)].into());
     }
     let Some(own) = members.get(name) else {
-        return Err(ConfigError::Usage(format!(
-            "--initial-cluster does not name this member: add {name}=URL, or correct --name"
-        )));
+        return Err(usage!("--initial-cluster does not name this member: add {name}=URL, or correct --name"));
     };
     // A name that can't be resolved yet is no reason to refuse, since only the URLs in --initial-cluster are used.
     let cover = |these: &[Url], those: &[Url]| {
@@ -241,17 +227,16 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
             .all(|that| these.contains(that) || these.iter().any(|this| is_same_address(this, that).unwrap_or(true)))
     };
     if values.is_given("initial-advertise-peer-urls") && !(cover(own, &peers) && cover(&peers, own)) {
-        return Err(ConfigError::Usage(format!(
+        return Err(usage!(
             "--initial-cluster has {} for {name}, --initial-advertise-peer-urls has {}: they must be the same, or \
              resolve to the same addresses",
             own.iter().map(Url::as_str).collect::<Vec<_>>().join(","),
             values.text("initial-advertise-peer-urls")
-        )));
+        ));
     }
-    let mut all: Vec<_> = members.values().flatten().map(Url::as_str).collect();
-    all.sort_unstable();
-    if let Some([url, _]) = all.windows(2).find_map(|pair| <&[_; 2]>::try_from(pair).ok().filter(|[a, b]| a == b)) {
-        return Err(ConfigError::Usage(format!("--initial-cluster contains {url} twice")));
+    let mut seen = BTreeSet::new();
+    if let Some(url) = members.values().flatten().find(|url| !seen.insert(url.as_str())) {
+        return Err(usage!("--initial-cluster contains {url} twice"));
     }
     Ok(members)
 }
@@ -273,12 +258,12 @@ fn auto_compaction(values: &Values) -> Result<AutoCompaction, ConfigError> {
         "" => "0",
         text => text,
     };
-    let bad = |want: &str| ConfigError::Usage(format!("--auto-compaction-retention: {text:?} is not {want}"));
+    let bad = |want: &str| usage!("--auto-compaction-retention: {text:?} is not {want}");
     match values.text("auto-compaction-mode") {
         "revision" => match text.parse::<i64>() {
             Ok(0) => Ok(AutoCompaction::Off),
-            Ok(count) => u64::try_from(count).map(AutoCompaction::Revisions).map_err(|_| bad("a number of revisions")),
-            Err(_) => Err(bad("a number of revisions")),
+            Ok(count @ 1..) => Ok(AutoCompaction::Revisions(count as u64)),
+            _ => Err(bad("a number of revisions")),
         },
         "periodic" | "" => {
             let kept = match text.parse::<u64>() {
@@ -291,7 +276,7 @@ fn auto_compaction(values: &Values) -> Result<AutoCompaction, ConfigError> {
                 None => Err(bad("a duration such as 5m, or a number of hours")),
             }
         }
-        other => Err(ConfigError::Usage(format!("--auto-compaction-mode: {other:?} is neither periodic nor revision"))),
+        other => Err(usage!("--auto-compaction-mode: {other:?} is neither periodic nor revision")),
     }
 }
 
@@ -321,12 +306,9 @@ pub(super) fn log(values: &Values, warnings: &mut Vec<String>) -> Result<LogConf
         })
         .collect();
     let rotation = log_rotation::read(values)?;
-    let has_file =
-        values.path("audit-log").is_some() || outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
+    let has_file = values.has("audit-log") || outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
     if rotation.is_some() && !has_file {
-        return Err(ConfigError::Usage(
-            "--enable-log-rotation needs a log file: add one to --log-outputs, or set --audit-log".into(),
-        ));
+        return Err(usage!("--enable-log-rotation needs a log file: add one to --log-outputs, or set --audit-log"));
     }
     Ok(LogConfig {
         level: choice(
@@ -350,12 +332,10 @@ pub(super) fn log(values: &Values, warnings: &mut Vec<String>) -> Result<LogConf
 
 /// Parses one of a fixed set of words. An empty value selects the default.
 fn choice<T: Copy>(values: &Values, name: &str, words: &[(&str, T)]) -> Result<T, ConfigError> {
-    let given = values.text(name);
-    let defaults = Values::default();
-    let text = if given.is_empty() { defaults.text(name) } else { given };
+    let text = if values.has(name) { values.text(name) } else { flags::default(name) };
     words.iter().find(|(word, _)| *word == text).map(|(_, value)| *value).ok_or_else(|| {
         let known: Vec<_> = words.iter().map(|(word, _)| *word).collect();
-        ConfigError::Usage(format!("--{name}: {text:?} is not one of {}", known.join(", ")))
+        usage!("--{name}: {text:?} is not one of {}", known.join(", "))
     })
 }
 
@@ -364,7 +344,7 @@ fn bounded<T: TryFrom<u64>>(values: &Values, name: &str) -> Result<T, ConfigErro
     let number = values.uint(name);
     match T::try_from(number) {
         Ok(fits) if number > 0 => Ok(fits),
-        _ => Err(ConfigError::Usage(format!("--{name}: {number} is out of range"))),
+        _ => Err(usage!("--{name}: {number} is out of range")),
     }
 }
 
@@ -388,8 +368,8 @@ fn id(values: &Values, name: &str) -> Result<Option<u64>, ConfigError> {
     };
     match parsed {
         Ok(id) if id != 0 => Ok(Some(id)),
-        _ => Err(ConfigError::Usage(format!(
+        _ => Err(usage!(
             "--{name}: {text:?} is not a valid ID: use a decimal number, or 0x and hexadecimal digits, greater than 0"
-        ))),
+        )),
     }
 }

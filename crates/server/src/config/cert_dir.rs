@@ -7,8 +7,8 @@ use std::path::Path;
 
 use stentor_transport::Url;
 
-use super::error::ConfigError;
-use super::values::{Values, list};
+use super::error::{ConfigError, refused};
+use super::values::Values;
 
 /// Common name of the certificates of members. Clients have the same CA, and must not pass for members.
 pub(crate) const MEMBER_NAME: &str = "stentor-member";
@@ -43,25 +43,22 @@ fn fill(values: &mut Values, name: &str, text: &str) {
 
 #[cfg(feature = "tls")]
 fn certified_hosts(file: &Path) -> Result<Vec<String>, ConfigError> {
-    stentor_transport::tls::certified_hosts(file).map_err(|error| refuse(error.to_string()))
+    stentor_transport::tls::certified_hosts(file).map_err(|error| refused!("--stentor-cert-dir: {error}"))
 }
 
 #[cfg(not(feature = "tls"))]
 fn certified_hosts(_: &Path) -> Result<Vec<String>, ConfigError> {
-    Err(refuse("this server was built without the feature `tls`".into()))
+    Err(refused!("--stentor-cert-dir: this server was built without the feature `tls`"))
 }
 
 /// Sets the name and the URLs of a member whose certificate names these hosts.
 fn derive_urls(values: &mut Values, hosts: &[String], is_relay: bool) -> Result<(), ConfigError> {
     let Some(first_host) = hosts.iter().find(|host| !is_shared(host) && !host.contains('*')).or(hosts.first()) else {
-        return Err(refuse(
-            "the certificate names no host: use the directory of a member, not that of a client".into(),
+        return Err(refused!(
+            "--stentor-cert-dir: the certificate names no host: use the directory of a member, not that of a client"
         ));
     };
-    // Invalid entries are reported where the flag itself is read.
-    let entry =
-        |item: &str| item.split_once('=').and_then(|(name, url)| Some((name.to_owned(), Url::parse_peer(url).ok()?)));
-    let cluster: Vec<_> = list(values.text("initial-cluster")).filter_map(entry).collect();
+    let cluster = values.members();
     if !cluster.is_empty() && !values.is_given("name") {
         values.derive("name", own_name(&cluster, hosts)?);
     }
@@ -72,7 +69,7 @@ fn derive_urls(values: &mut Values, hosts: &[String], is_relay: bool) -> Result<
 
     let peers = values.peer_urls("initial-advertise-peer-urls")?;
     if let Some(url) = peers.iter().find(|url| !url.is_secure() && !values.is_given("listen-peer-urls")) {
-        return Err(refuse(format!("members use TLS, so the peer URL {url} must begin with https://")));
+        return Err(refused!("--stentor-cert-dir: members use TLS, so the peer URL {url} must begin with https://"));
     }
     let ports: BTreeSet<_> = peers.iter().map(Url::port).collect();
     let listen: Vec<_> = ports.into_iter().map(|port| https("0.0.0.0", port)).collect();
@@ -96,15 +93,15 @@ fn own_name<'a>(cluster: &'a [(String, Url)], hosts: &[String]) -> Result<&'a st
     let names: BTreeSet<_> = fitting.into_iter().map(|(name, _)| name.as_str()).collect();
     match Vec::from_iter(names).as_slice() {
         [name] => Ok(*name),
-        [] => Err(refuse(format!(
-            "the certificate is for {}, but no URL in --initial-cluster has one of these hosts: correct the URL of this \
-             member, or use its own certificate",
+        [] => Err(refused!(
+            "--stentor-cert-dir: the certificate is for {}, but no URL in --initial-cluster has one of these hosts: \
+             correct the URL of this member, or use its own certificate",
             hosts.join(", ")
-        ))),
-        names => Err(refuse(format!(
-            "the certificate fits several members of --initial-cluster ({}): set --name to one of them",
+        )),
+        names => Err(refused!(
+            "--stentor-cert-dir: the certificate fits several members of --initial-cluster ({}): set --name to one of them",
             names.join(", ")
-        ))),
+        )),
     }
 }
 
@@ -124,10 +121,6 @@ fn is_shared(host: &str) -> bool {
 
 fn https(host: &str, port: u16) -> String {
     if host.contains(':') { format!("https://[{host}]:{port}") } else { format!("https://{host}:{port}") }
-}
-
-fn refuse(why: String) -> ConfigError {
-    ConfigError::Refused(format!("--stentor-cert-dir: {why}"))
 }
 
 #[cfg(feature = "tls")]

@@ -2,7 +2,7 @@
 
 use stentor_node::CorruptionChecks;
 
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::flags::{COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK};
 use super::gates::Gates;
 use super::values::Values;
@@ -11,7 +11,7 @@ pub(super) fn checks(values: &Values, gates: &Gates<'_>) -> Result<CorruptionChe
     let newest = values.duration("corrupt-check-time");
     let compacted = values.duration("compact-hash-check-time");
     if compacted.is_zero() {
-        return Err(ConfigError::Usage("--compact-hash-check-time must be greater than 0".into()));
+        return Err(usage!("--compact-hash-check-time must be greater than 0"));
     }
     let compares_compacted = values.bool("compact-hash-check-enabled") || gates.is_on(COMPACT_HASH_CHECK);
     Ok(CorruptionChecks {

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use super::error::{refused, usage};
 use super::{Command, ConfigError};
 
 const HELP: &str = "\
@@ -32,11 +33,11 @@ pub(super) fn read(args: &[String]) -> Result<Command, ConfigError> {
     while let Some(arg) = args.next() {
         let (name, inline) = arg.split_once('=').map_or((arg.as_str(), None), |(name, value)| (name, Some(value)));
         match name {
-            "-h" | "-help" | "--help" => return Ok(Command::Help(HELP.to_owned())),
+            "-h" | "-help" | "--help" => return Ok(Command::Print(HELP.to_owned())),
             "-listen" | "--listen" => {
                 listen = Some(loopback(inline.or_else(|| args.next().map(String::as_str)).unwrap_or_default())?);
             }
-            _ => return Err(ConfigError::Usage(format!("the demo doesn't take {name}: its only flag is --listen"))),
+            _ => return Err(usage!("the demo doesn't take {name}: its only flag is --listen")),
         }
     }
     Ok(Command::Demo { listen })
@@ -45,11 +46,11 @@ pub(super) fn read(args: &[String]) -> Result<Command, ConfigError> {
 fn loopback(text: &str) -> Result<SocketAddr, ConfigError> {
     match text.replace("localhost:", "127.0.0.1:").parse::<SocketAddr>() {
         Ok(address) if address.ip().is_loopback() => Ok(address),
-        Ok(_) => Err(ConfigError::Refused(format!(
+        Ok(_) => Err(refused!(
             "anyone could change the demo at {text}, so it listens only on a loopback address, such as 127.0.0.1:2379. \
              To reach it from another machine, forward that port with ssh -L"
-        ))),
-        Err(_) => Err(ConfigError::Usage(format!("--listen needs an address such as 127.0.0.1:2379, not {text:?}"))),
+        )),
+        Err(_) => Err(usage!("--listen needs an address such as 127.0.0.1:2379, not {text:?}")),
     }
 }
 

@@ -4,14 +4,14 @@
 //! logger, can't have an effect, and is reported.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use stentor_transport::Url;
 use stentor_transport::tls_config::OwnCertificate;
 
 use super::args::{Asked, read_args};
-use super::error::ConfigError;
-use super::values::{Values, list};
+use super::error::{ConfigError, usage};
+use super::values::{Values, is_everywhere, list};
 use super::{Config, bootstrap, build, cert_dir, file, journal, relay, secrets};
 
 /// The client URL of a member without sockets. It needs one, since that tells the others that it has started before.
@@ -44,13 +44,11 @@ impl Embedding {
         self.read_flags(&mut values)?;
         let path = values.text("config-file").to_owned();
         if !path.is_empty() {
-            let text = std::fs::read_to_string(&path)
-                .map_err(|error| usage(&format!("can't read the configuration file {path}: {error}")))?;
-            warnings = file::read_file(&text, &path, &mut values)?;
+            warnings = file::read_file(&path, &mut values)?;
             self.read_flags(&mut values)?;
         }
         self.check_place(&values)?;
-        let is_relay = !values.text("source").is_empty();
+        let is_relay = values.has("source");
         peer_address.map_or(Ok(()), |address| use_peer_socket(&mut values, address))?;
         journal::check_flags(&values, is_relay)?;
         cert_dir::derive(&mut values, is_relay)?;
@@ -62,19 +60,18 @@ impl Embedding {
         let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
         let mut config = journal::journal(&values, &|_| None, config)?;
         if config.node.initial_cluster.values().flatten().any(|url| url.port() == 0) {
-            return Err(usage(
-                "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`",
+            return Err(usage!(
+                "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`"
             ));
         }
-        let clients = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
         let sides = [
-            (&config.client_tls, clients.into_iter().flatten().any(Url::is_secure), "clients"),
+            (&config.client_tls, config.client_listeners().any(Url::is_secure), "clients"),
             (&config.peer_tls, config.listen_peer_urls.iter().any(Url::is_secure), "members"),
         ];
         for (tls, is_used, side) in sides {
             let Some(tls) = tls else { continue };
             if self.is_in_memory && matches!(tls.certificate, OwnCertificate::SelfSigned { .. }) {
-                return Err(usage("--auto-tls and --peer-auto-tls keep their certificates on disk: use `data_dir`"));
+                return Err(usage!("--auto-tls and --peer-auto-tls keep their certificates on disk: use `data_dir`"));
             }
             if !is_used {
                 warnings.push(format!("the certificates for {side} have no effect without an https:// URL"));
@@ -90,18 +87,17 @@ impl Embedding {
     fn read_flags(&self, values: &mut Values) -> Result<(), ConfigError> {
         self.flags.iter().try_for_each(|flags| match read_args(flags, values)? {
             Asked::Run => Ok(()),
-            _ => Err(usage(&format!("{flags:?} don't start a server"))),
+            _ => Err(usage!("{flags:?} don't start a server")),
         })
     }
 
     fn check_place(&self, values: &Values) -> Result<(), ConfigError> {
-        let has = |flag| values.path(flag).is_some();
         match self.is_in_memory {
-            true if has("data-dir") || has("wal-dir") => {
-                Err(usage("a server in memory has no --data-dir and no --wal-dir: remove them"))
+            true if values.has("data-dir") || values.has("wal-dir") => {
+                Err(usage!("a server in memory has no --data-dir and no --wal-dir: remove them"))
             }
-            false if !has("data-dir") && !has("journal") => {
-                Err(usage("the server needs a place for its data: call `data_dir` or `in_memory`"))
+            false if !values.has("data-dir") && !values.has("journal") => {
+                Err(usage!("the server needs a place for its data: call `data_dir` or `in_memory`"))
             }
             _ => Ok(()),
         }
@@ -128,9 +124,9 @@ fn own_peer_urls(values: &Values) -> String {
 
 fn use_peer_socket(values: &mut Values, address: SocketAddr) -> Result<(), ConfigError> {
     if values.is_given("listen-peer-urls") {
-        return Err(usage("`peer_listener` and --listen-peer-urls can't be combined: remove one of them"));
+        return Err(usage!("`peer_listener` and --listen-peer-urls can't be combined: remove one of them"));
     }
-    let is_secure = values.path("stentor-cert-dir").is_some() || own_peer_urls(values).starts_with("https://");
+    let is_secure = values.has("stentor-cert-dir") || own_peer_urls(values).starts_with("https://");
     values.derive("listen-peer-urls", &format!("{}://{address}", if is_secure { "https" } else { "http" }));
     Ok(())
 }
@@ -139,7 +135,7 @@ fn use_peer_socket(values: &mut Values, address: SocketAddr) -> Result<(), Confi
 fn derive_peer_urls(values: &mut Values) -> Result<(), ConfigError> {
     let own = own_peer_urls(values);
     values.derive("listen-peer-urls", &own);
-    if own.is_empty() && !values.text("listen-peer-urls").is_empty() {
+    if own.is_empty() && values.has("listen-peer-urls") {
         let urls = advertisable(values, "listen-peer-urls", "initial-advertise-peer-urls")?;
         values.derive("initial-advertise-peer-urls", &urls);
     }
@@ -148,20 +144,12 @@ fn derive_peer_urls(values: &mut Values) -> Result<(), ConfigError> {
 
 /// Returns the URLs of the flag `listen`. Fails if others can't connect to them, unless `advertise` is given.
 fn advertisable(values: &Values, listen: &str, advertise: &str) -> Result<String, ConfigError> {
-    let is_everywhere = |url: &Url| {
-        url.socket().is_none()
-            && (url.host().is_empty() || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()))
-    };
     match values.listen_urls(listen)?.into_iter().find(is_everywhere) {
         Some(url) if !values.is_given(advertise) => {
-            Err(usage(&format!("others can't connect to {url}: set --{advertise} to an address of this machine")))
+            Err(usage!("others can't connect to {url}: set --{advertise} to an address of this machine"))
         }
         _ => Ok(values.text(listen).to_owned()),
     }
-}
-
-fn usage(message: &str) -> ConfigError {
-    ConfigError::Usage(message.to_owned())
 }
 
 #[cfg(test)]

@@ -11,6 +11,18 @@ pub enum ConfigError {
     Refused(String),
 }
 
+/// Formats a [`ConfigError::Usage`].
+macro_rules! usage {
+    ($($message:tt)*) => { ConfigError::Usage(format!($($message)*)) };
+}
+
+/// Formats a [`ConfigError::Refused`].
+macro_rules! refused {
+    ($($message:tt)*) => { ConfigError::Refused(format!($($message)*)) };
+}
+
+pub(super) use {refused, usage};
+
 impl ConfigError {
     /// Removes the password of a connection string that the message quotes.
     pub(super) fn without_secrets(self) -> ConfigError {

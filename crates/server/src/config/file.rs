@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::flags::{Flag, Group, Kind, did_you_mean, find, is_misspelled_own};
 use super::values::Values;
 
@@ -20,19 +20,21 @@ const IGNORED: [(&str, &str); 5] = [
     (DISCOVERY, "secure"),
 ];
 
-/// Reads the text of the file into `values`. `path` is used in messages. Returns a warning for each unknown key: etcd
-/// ignores them, so generated files have those of other versions.
-pub(crate) fn read_file(text: &str, path: &str, values: &mut Values) -> Result<Vec<String>, ConfigError> {
-    let usage = |why: String| ConfigError::Usage(format!("{path}: {why}"));
+/// Reads the file into `values`. Returns a warning for each unknown key: etcd ignores them, so generated files have
+/// those of other versions.
+pub(crate) fn read_file(path: &str, values: &mut Values) -> Result<Vec<String>, ConfigError> {
+    let text =
+        std::fs::read_to_string(path).map_err(|error| usage!("can't read the configuration file {path}: {error}"))?;
     if text.trim().is_empty() {
         return Ok(Vec::new());
     }
     // A snippet of the file could show a password.
-    let root = serde_saphyr::from_str(text).map_err(|error| usage(one_line(&error.without_snippet().to_string())))?;
+    let root = serde_saphyr::from_str(&text)
+        .map_err(|error| usage!("{path}: {}", one_line(&error.without_snippet().to_string())))?;
     let entries = |name: &str, value| match value {
         Value::Object(entries) => Ok(entries),
         Value::Null => Ok(Map::new()),
-        _ => Err(usage(format!("{name} must contain settings in the form NAME: VALUE"))),
+        _ => Err(usage!("{path}: {name} must contain settings in the form NAME: VALUE")),
     };
     // Keys are case-insensitive, as in Go's JSON decoder.
     let mut settings = Vec::new();
@@ -47,7 +49,7 @@ pub(crate) fn read_file(text: &str, path: &str, values: &mut Values) -> Result<V
         let key = key.to_ascii_lowercase();
         match flag_of(section, &key) {
             Some(flag) if flag.name == "config-file" => {
-                return Err(usage("config-file can't be set in the configuration file".into()));
+                return Err(usage!("{path}: config-file can't be set in the configuration file"));
             }
             Some(flag) => set(flag, &value, path, values)?,
             None if IGNORED.contains(&(section, key.as_str())) => {}
@@ -56,7 +58,7 @@ pub(crate) fn read_file(text: &str, path: &str, values: &mut Values) -> Result<V
             }
             // No file for etcd has such a key, and ignoring it could turn off TLS or backups.
             None if is_misspelled_own(&key) => {
-                return Err(usage(format!("{key:?} is not a valid setting{}", did_you_mean(&key, str::to_owned))));
+                return Err(usage!("{path}: {key:?} is not a valid setting{}", did_you_mean(&key, str::to_owned)));
             }
             None => {
                 warnings.push(format!("{path}: unknown key {key:?} is ignored{}", did_you_mean(&key, str::to_owned)))
@@ -83,7 +85,7 @@ fn flag_of(section: &str, key: &str) -> Option<&'static Flag> {
 
 fn set(flag: &'static Flag, value: &Value, path: &str, values: &mut Values) -> Result<(), ConfigError> {
     let Some(mut text) = scalar(value) else {
-        return Err(ConfigError::Usage(format!("{path}: {} has an invalid value", flag.name)));
+        return Err(usage!("{path}: {} has an invalid value", flag.name));
     };
     // As in etcd, an empty value keeps the default, except for text.
     if value.is_null() || (text.is_empty() && flag.kind != Kind::Text) {

@@ -115,6 +115,11 @@ pub(crate) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == today)
 }
 
+/// Returns the default value of a flag.
+pub(super) fn default(name: &str) -> &'static str {
+    find(name).map_or("", |flag| flag.default)
+}
+
 /// Returns whether an unknown name differs from one of Stentor's own flags only by a typing error.
 pub(super) fn is_misspelled_own(name: &str) -> bool {
     FLAGS.iter().any(|flag| flag.is_own() && strsim::normalized_damerau_levenshtein(name, flag.name) > 0.8)

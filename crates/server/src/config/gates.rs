@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::flags::{ALL_ALPHA, GATES_THAT_ACT, LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST};
 use super::values::{Values, list, parse_bool};
 
@@ -15,8 +15,8 @@ impl<'v> Gates<'v> {
         let mut gates = BTreeMap::new();
         for item in list(values.text("feature-gates")) {
             let (name, value) = item.split_once('=').unwrap_or((item, ""));
-            let invalid = || format!("--feature-gates: {item:?} is invalid: use NAME=true or NAME=false");
-            gates.insert(name.trim(), parse_bool(value.trim()).ok_or_else(|| ConfigError::Usage(invalid()))?);
+            let invalid = || usage!("--feature-gates: {item:?} is invalid: use NAME=true or NAME=false");
+            gates.insert(name.trim(), parse_bool(value.trim()).ok_or_else(invalid)?);
         }
         let without = gates.keys().filter(|name| !GATES_THAT_ACT.contains(name));
         warnings.extend(without.map(|name| format!("--feature-gates: {name} has no effect in this version")));
@@ -38,9 +38,9 @@ impl<'v> Gates<'v> {
         let checkpoints = asked(LEASE_CHECKPOINT, "experimental-enable-lease-checkpoint").unwrap_or(true);
         let persists = asked(LEASE_CHECKPOINT_PERSIST, "experimental-enable-lease-checkpoint-persist");
         match (checkpoints, persists) {
-            (false, Some(true)) => Err(ConfigError::Usage(format!(
-                "--feature-gates: {LEASE_CHECKPOINT_PERSIST} needs {LEASE_CHECKPOINT}, which is disabled"
-            ))),
+            (false, Some(true)) => {
+                Err(usage!("--feature-gates: {LEASE_CHECKPOINT_PERSIST} needs {LEASE_CHECKPOINT}, which is disabled"))
+            }
             (true, Some(false)) => {
                 warnings.push(format!(
                     "--feature-gates: {LEASE_CHECKPOINT_PERSIST}=false has no effect: checkpoints of leases always \

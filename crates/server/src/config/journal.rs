@@ -6,7 +6,7 @@ use std::sync::Arc;
 use stentor_journal::Database;
 
 use super::Config;
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::values::Values;
 
 /// Maximum length of the name of a cluster. A namespace and a name of Kubernetes fit.
@@ -46,7 +46,7 @@ impl JournalConfig {
     }
 
     /// Returns the database with the methods that concern all of its clusters.
-    #[cfg(all(feature = "binary", feature = "postgres", feature = "rocksdb"))]
+    #[cfg(all(feature = "binary", feature = "postgres"))]
     pub(crate) fn postgres(&self) -> Option<stentor_postgres::Postgres> {
         let Place::Postgres { settings, accepts_no_fsync } = &self.place else { return None };
         Some(self.connect(settings, *accepts_no_fsync))
@@ -58,12 +58,12 @@ impl JournalConfig {
     }
 
     /// Checks the files that the connection string names.
-    #[cfg(all(feature = "binary", feature = "rocksdb"))]
+    #[cfg(feature = "binary")]
     pub(crate) fn check_files(&self) -> Result<(), ConfigError> {
         match &self.place {
             #[cfg(feature = "postgres")]
             Place::Postgres { settings, .. } => {
-                settings.check_files().map_err(|error| ConfigError::Refused(format!("--journal: {error}")))
+                settings.check_files().map_err(|error| super::error::refused!("--journal: {error}"))
             }
             Place::Given(_) => Ok(()),
         }
@@ -104,7 +104,7 @@ impl fmt::Debug for JournalConfig {
 impl Config {
     /// Keeps the log in this database, like `--journal`. For tests and the simulation.
     pub fn use_database(&mut self, database: Arc<dyn Database>) {
-        let cluster = Values::default().text("journal-cluster").to_owned();
+        let cluster = super::flags::default("journal-cluster").to_owned();
         self.use_journal(JournalConfig { cluster, is_temporary: false, place: Place::Given(database) });
     }
 
@@ -147,24 +147,24 @@ fn needs_raft(flag: &str) -> bool {
 pub(super) fn check_flags(values: &Values, is_relay: bool) -> Result<(), ConfigError> {
     if !values.is_given("journal") {
         return match values.is_given("journal-cluster") {
-            true => Err(usage("--journal-cluster needs --journal")),
+            true => Err(usage!("--journal-cluster needs --journal")),
             false => Ok(()),
         };
     }
     if values.text("journal").is_empty() {
         // If a template has left it empty, the member must not create a cluster with Raft.
-        return Err(usage("--journal is empty: set it to a URL such as postgres://USER@HOST/DATABASE, or remove it"));
+        return Err(usage!("--journal is empty: set it to a URL such as postgres://USER@HOST/DATABASE, or remove it"));
     }
     if is_relay {
-        return Err(usage("a relay has no journal: remove --journal, and name the members in --source"));
+        return Err(usage!("a relay has no journal: remove --journal, and name the members in --source"));
     }
-    let of_raft: Vec<_> = values.names().filter(|flag| needs_raft(flag) && !values.text(flag).is_empty()).collect();
+    let of_raft: Vec<_> = values.names().filter(|flag| needs_raft(flag) && values.has(flag)).collect();
     if !of_raft.is_empty() {
         let flags = of_raft.join(", --");
-        return Err(usage(&format!("members on a journal have no peers and no log on disk: remove --{flags}")));
+        return Err(usage!("members on a journal have no peers and no log on disk: remove --{flags}"));
     }
-    if values.bool("auto-tls") && values.path("data-dir").is_none() {
-        return Err(usage("--auto-tls keeps its certificate on disk: set --data-dir"));
+    if values.bool("auto-tls") && !values.has("data-dir") {
+        return Err(usage!("--auto-tls keeps its certificate on disk: set --data-dir"));
     }
     Ok(())
 }
@@ -177,11 +177,11 @@ pub(super) fn journal(values: &Values, variables: Variables<'_>, mut config: Con
     let cluster = values.text("journal-cluster");
     let is_plain = cluster.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
     if !is_plain || !(1..=MAX_NAME_BYTES).contains(&cluster.len()) {
-        return Err(usage(&format!(
+        return Err(usage!(
             "--journal-cluster must consist of 1 to {MAX_NAME_BYTES} letters, digits and the characters - _ . /"
-        )));
+        ));
     }
-    let (place, is_temporary) = (place(values, variables)?, values.path("data-dir").is_none());
+    let (place, is_temporary) = (place(values, variables)?, !values.has("data-dir"));
     config.use_journal(JournalConfig { cluster: cluster.to_owned(), is_temporary, place });
     Ok(config)
 }
@@ -189,17 +189,13 @@ pub(super) fn journal(values: &Values, variables: Variables<'_>, mut config: Con
 #[cfg(feature = "postgres")]
 fn place(values: &Values, variables: Variables<'_>) -> Result<Place, ConfigError> {
     let settings = stentor_postgres::Settings::parse(values.text("journal"), variables);
-    let settings = Box::new(settings.map_err(|error| usage(&format!("--journal: {error}")))?);
+    let settings = Box::new(settings.map_err(|error| usage!("--journal: {error}"))?);
     Ok(Place::Postgres { settings, accepts_no_fsync: values.bool("unsafe-no-fsync") })
 }
 
 #[cfg(not(feature = "postgres"))]
 fn place(_: &Values, _: Variables<'_>) -> Result<Place, ConfigError> {
-    Err(ConfigError::Refused("--journal needs the feature `postgres` of stentor-server: enable it".to_owned()))
-}
-
-fn usage(message: &str) -> ConfigError {
-    ConfigError::Usage(message.to_owned())
+    Err(super::error::refused!("--journal needs the feature `postgres` of stentor-server: enable it"))
 }
 
 #[cfg(feature = "postgres")]

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use stentor_proto::{parse_duration, parse_size};
 
 use super::LogRotation;
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::values::Values;
 
 /// Default value of etcd.
@@ -33,7 +33,7 @@ pub(crate) fn read_audit(values: &Values) -> Result<Option<LogRotation>, ConfigE
 
 fn read_flag(values: &Values, flag: &str) -> Result<LogRotation, ConfigError> {
     let text = values.text(flag);
-    parse(text).map_err(|why| ConfigError::Usage(format!("--{flag}: {text:?} {why}")))
+    parse(text).map_err(|why| usage!("--{flag}: {text:?} {why}"))
 }
 
 fn parse(text: &str) -> Result<LogRotation, String> {

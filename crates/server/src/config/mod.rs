@@ -34,7 +34,7 @@ mod transport;
 mod values;
 
 use std::ffi::OsString;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ use stentor_transport::{BrowserRules, Keepalive, Url};
 use tracing::level_filters::LevelFilter;
 
 use args::Asked;
+use error::usage;
 use values::Values;
 
 /// Action to take after parsing the command line.
@@ -88,10 +89,8 @@ pub enum Command {
         /// The database, and the name of the cluster.
         journal: JournalConfig,
     },
-    /// Print the version and exit with status 0.
-    Version,
     /// Print this text and exit with status 0.
-    Help(String),
+    Print(String),
 }
 
 /// The commands of `stentor journal`.
@@ -281,7 +280,7 @@ impl Config {
     pub fn from_flags(flags: &[&str]) -> Result<Config, ConfigError> {
         match load(flags.iter().map(Into::into), [])? {
             Command::Run { config, .. } => Ok(*config),
-            _ => Err(ConfigError::Usage(format!("{flags:?} don't start a server"))),
+            _ => Err(usage!("{flags:?} don't start a server")),
         }
     }
 
@@ -294,7 +293,7 @@ impl Config {
             &self.listen_client_http_urls
         };
         let url = urls.iter().find(|url| url.socket().is_none())?;
-        if !url.host().is_empty() && !url.host().parse().is_ok_and(|address: IpAddr| address.is_unspecified()) {
+        if !values::is_everywhere(url) {
             return Some(format!("{url}/ui/"));
         }
         // A browser can't connect to all addresses.
@@ -317,7 +316,7 @@ pub fn load(
 ) -> Result<Command, ConfigError> {
     let args = args
         .into_iter()
-        .map(|arg| arg.into_string().map_err(|arg| ConfigError::Usage(format!("argument {arg:?} is not UTF-8"))))
+        .map(|arg| arg.into_string().map_err(|arg| usage!("argument {arg:?} is not UTF-8")))
         .collect::<Result<Vec<_>, _>>();
     // Variables of other programs may not be valid text, but those for this server must be.
     let env: Vec<_> = env
@@ -342,31 +341,30 @@ fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, Con
 
     let mut by_flag = Values::default();
     let is_check = match args::read_args(args, &mut by_flag)? {
-        Asked::Version => return Ok(Command::Version),
-        Asked::Help if is_salvage => return Ok(Command::Help(help::SALVAGE.to_owned())),
-        Asked::Help if is_journal => return Ok(Command::Help(help::JOURNAL.to_owned())),
-        Asked::Help => return Ok(Command::Help(help::text())),
+        Asked::Version => return Ok(Command::Print(crate::version::text())),
+        Asked::Help if is_salvage => return Ok(Command::Print(help::SALVAGE.to_owned())),
+        Asked::Help if is_journal => return Ok(Command::Print(help::JOURNAL.to_owned())),
+        Asked::Help => return Ok(Command::Print(help::text())),
         asked => asked == Asked::Check,
     };
+    let variable = |wanted: &str| env.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone());
     let path = if by_flag.is_given("config-file") {
         by_flag.text("config-file").to_owned()
     } else {
         ["STENTOR_CONFIG_FILE", "ETCD_CONFIG_FILE"]
-            .iter()
-            .find_map(|wanted| env.iter().find(|(name, value)| name == wanted && !value.is_empty()))
-            .map_or_else(String::new, |(_, path)| path.clone())
+            .into_iter()
+            .filter_map(variable)
+            .find(|path| !path.is_empty())
+            .unwrap_or_default()
     };
-    let (mut values, mut warnings) = if path.is_empty() {
-        let mut values = Values::default();
-        let warnings = args::read_env(env, &[args::ETCD, args::STENTOR], &mut values)?;
+    let mut values = Values::default();
+    let mut warnings;
+    if path.is_empty() {
+        warnings = args::read_env(env, &[args::ETCD, args::STENTOR], &mut values)?;
         // The arguments are read again, since they take precedence over the environment.
         args::read_args(args, &mut values)?;
-        (values, warnings)
     } else {
-        let text = std::fs::read_to_string(&path)
-            .map_err(|error| ConfigError::Usage(format!("can't read the configuration file {path}: {error}")))?;
-        let mut values = Values::default();
-        let mut warnings = file::read_file(&text, &path, &mut values)?;
+        warnings = file::read_file(&path, &mut values)?;
         // Unlike flags, these can't be left over from etcd, which would have ignored them.
         warnings.extend(args::read_env(env, &[args::STENTOR], &mut values)?);
         if is_journal {
@@ -374,32 +372,30 @@ fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, Con
         } else if let Some(name) = by_flag.names().find(|name| name.starts_with("journal")) {
             // The member would serve another cluster than the operator expects.
             let variable = args::variable(name, args::STENTOR);
-            return Err(ConfigError::Usage(format!(
+            return Err(usage!(
                 "--{name} can't be combined with a configuration file: set it there, or use {variable}"
-            )));
+            ));
         }
         warnings.extend(by_flag.names().filter(|name| *name != "config-file").map(|name| {
             let variable = args::variable(name, args::STENTOR);
             format!("--{name} is ignored, because there is a configuration file: set it there, or use {variable}")
         }));
-        (values, warnings)
-    };
+    }
     journal::check_flags(&values, is_relay)?;
     cert_dir::derive(&mut values, is_relay)?;
     if !path.is_empty() {
         // On the command line, etcd requires this flag with --listen-client-urls, but not in a file.
-        values.derive("advertise-client-urls", Values::default().text("advertise-client-urls"));
+        values.derive("advertise-client-urls", flags::default("advertise-client-urls"));
     }
     bootstrap::relax_if_done(&mut values, &mut warnings);
     let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
-    let variable = |wanted: &str| env.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone());
     let config = journal::journal(&values, &variable, config)?;
     if is_journal && !is_check {
         return journal_command(verb.as_deref(), is_forced, &by_flag, config);
     }
     if is_salvage && config.journal.is_some() {
-        return Err(ConfigError::Usage(
-            "a member on a journal has only a cache, which it replaces if it is damaged: start the member".into(),
+        return Err(usage!(
+            "a member on a journal has only a cache, which it replaces if it is damaged: start the member"
         ));
     }
     let config = Box::new(Config { log: build::log(&values, &mut warnings)?, ..config });
@@ -421,22 +417,23 @@ fn journal_command(
     by_flag: &Values,
     config: Config,
 ) -> Result<Command, ConfigError> {
-    let usage = |message: &str| Err(ConfigError::Usage(message.to_owned()));
     // A variable or a file may name the cluster or the cache of a running member, which is rarely what is meant.
     let command = match verb {
         Some("list") => JournalCommand::List,
-        Some("restore") if by_flag.path("data-dir").is_some() => JournalCommand::Restore { from: config.data_dir },
-        Some("restore") => return usage("`stentor journal restore` needs the flag --data-dir, with what to restore"),
+        Some("restore") if by_flag.has("data-dir") => JournalCommand::Restore { from: config.data_dir },
+        Some("restore") => {
+            return Err(usage!("`stentor journal restore` needs the flag --data-dir, with what to restore"));
+        }
         Some("delete") if by_flag.is_given("journal-cluster") => JournalCommand::Delete { is_forced },
-        Some("delete") => return usage("`stentor journal delete` needs the flag --journal-cluster"),
+        Some("delete") => return Err(usage!("`stentor journal delete` needs the flag --journal-cluster")),
         _ => {
-            return usage(
-                "`stentor journal` needs one of the commands list, restore and delete (--help explains them)",
-            );
+            return Err(usage!(
+                "`stentor journal` needs one of the commands list, restore and delete (--help explains them)"
+            ));
         }
     };
     match config.journal {
         Some(journal) => Ok(Command::Journal { command, journal }),
-        None => usage("`stentor journal` needs the database: set --journal"),
+        None => Err(usage!("`stentor journal` needs the database: set --journal")),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stentor_node::AutoCompaction;
 
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::values::{Values, list};
 use super::{Config, InitialClusterState};
 
@@ -44,38 +44,37 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
     if !is_relay {
         let given =
             ["source", "prefix", "source-trusted-ca-file", "source-cert-file", "source-key-file", "source-user"];
-        return match given.iter().find(|flag| !values.text(flag).is_empty()) {
-            Some(flag) => Err(usage(format!("--{flag} needs the command `relay`: stentor relay --source URL"))),
+        return match given.iter().find(|flag| values.has(flag)) {
+            Some(flag) => Err(usage!("--{flag} needs the command `relay`: stentor relay --source URL")),
             None => Ok(config),
         };
     }
     if source.is_empty() {
-        return Err(usage("`stentor relay` needs a source: set --source=https://HOST:2379".into()));
+        return Err(usage!("`stentor relay` needs a source: set --source=https://HOST:2379"));
     }
     if !cfg!(feature = "tls") && source.iter().any(|endpoint| endpoint.starts_with("https://")) {
-        return Err(usage("an https:// source needs the feature `tls` of stentor-server: enable it".into()));
+        return Err(usage!("an https:// source needs the feature `tls` of stentor-server: enable it"));
     }
     if config.node.history_retention.is_some() {
-        return Err(usage("a relay reads history from its source: set --history-retention there".into()));
+        return Err(usage!("a relay reads history from its source: set --history-retention there"));
     }
     if values.is_given("wal-dir") || config.node.force_new_cluster {
-        return Err(usage("`stentor relay` doesn't support --wal-dir and --force-new-cluster: remove them".into()));
+        return Err(usage!("`stentor relay` doesn't support --wal-dir and --force-new-cluster: remove them"));
     }
     if config.initial_cluster_state != InitialClusterState::New {
-        return Err(usage(
+        return Err(usage!(
             "`stentor relay` can't join a cluster: remove --initial-cluster-state, or, after a promotion, `relay` and \
              the --source flags"
-                .into(),
         ));
     }
     let is_cluster = config.node.initial_cluster.len() > 1;
-    if is_cluster && (values.path("data-dir").is_none() || !values.text("prefix").is_empty()) {
-        return Err(usage("a relay with several members in --initial-cluster needs --data-dir and no --prefix".into()));
+    if is_cluster && (!values.has("data-dir") || values.has("prefix")) {
+        return Err(usage!("a relay with several members in --initial-cluster needs --data-dir and no --prefix"));
     }
     let pair = |one: &str, other: &str| match (values.path(one), values.path(other)) {
         (Some(first), Some(second)) => Ok(Some((first, second))),
         (None, None) => Ok(None),
-        _ => Err(usage(format!("--{one} and --{other} are needed together"))),
+        _ => Err(usage!("--{one} and --{other} are needed together")),
     };
     let identity = pair("source-cert-file", "source-key-file")?;
     let user = pair("source-user", "source-password-file")?.map(|_| values.text("source-user").to_owned());
@@ -109,10 +108,6 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
         }
     }
     Ok(Config { relay: Some(relay), ..config })
-}
-
-fn usage(message: String) -> ConfigError {
-    ConfigError::Usage(message)
 }
 
 #[cfg(test)]

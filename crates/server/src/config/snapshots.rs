@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::values::Values;
 
 /// Settings of scheduled snapshots.
@@ -27,25 +27,23 @@ pub(super) fn snapshots(
     wal_dir: &Path,
 ) -> Result<Option<SnapshotConfig>, ConfigError> {
     let Some(directory) = values.path("stentor-snapshot-dir") else {
-        let is_changed = |flag: &&str| values.text(flag) != Values::default().text(flag);
+        let is_changed = |flag: &&str| values.text(flag) != super::flags::default(flag);
         return match ["stentor-snapshot-interval", "stentor-snapshot-retention"].into_iter().find(is_changed) {
-            Some(flag) => Err(ConfigError::Usage(format!("--{flag} needs --stentor-snapshot-dir"))),
+            Some(flag) => Err(usage!("--{flag} needs --stentor-snapshot-dir")),
             None => Ok(None),
         };
     };
     for (flag, data) in [("data-dir", data_dir), ("wal-dir", wal_dir)] {
         if resolve(&directory).starts_with(resolve(data)) {
-            return Err(ConfigError::Usage(format!(
+            return Err(usage!(
                 "--stentor-snapshot-dir is inside --{flag}, so the snapshots would be lost with the data: choose \
                  another directory"
-            )));
+            ));
         }
     }
     let interval = values.duration("stentor-snapshot-interval");
     if interval.is_zero() || interval.subsec_nanos() != 0 {
-        return Err(ConfigError::Usage(
-            "--stentor-snapshot-interval must be a whole number of seconds above 0, such as 1d or 30m".into(),
-        ));
+        return Err(usage!("--stentor-snapshot-interval must be a whole number of seconds above 0, such as 1d or 30m"));
     }
     let retention = usize::try_from(values.uint("stentor-snapshot-retention")).ok().and_then(NonZeroUsize::new);
     Ok(Some(SnapshotConfig { directory, interval, retention }))

@@ -2,7 +2,7 @@
 
 use stentor_transport::tls_config::{CipherSuite, Protocols};
 
-use super::error::ConfigError;
+use super::error::{ConfigError, refused, usage};
 use super::values::{Values, list};
 
 /// Cipher suites by the names that etcd accepts. The last two are older aliases.
@@ -41,7 +41,7 @@ const WEAK: &[&str] = &[
     "TLS_RSA_WITH_RC4_128_SHA",
 ];
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(PartialEq, PartialOrd)]
 enum Version {
     Tls12,
     Tls13,
@@ -52,32 +52,28 @@ pub(crate) fn protocols(values: &Values, warnings: &mut Vec<String>) -> Result<P
     let least = version(values, "tls-min-version")?.unwrap_or(Version::Tls12);
     let most = version(values, "tls-max-version")?.unwrap_or(Version::Tls13);
     if least > most {
-        return Err(ConfigError::Usage("--tls-min-version is higher than --tls-max-version".into()));
+        return Err(usage!("--tls-min-version is higher than --tls-max-version"));
     }
     let suites = values.text("cipher-suites");
     if least == Version::Tls13 {
         return match list(suites).next() {
             None => Ok(Protocols { tls12: Vec::new(), tls13: true }),
-            Some(_) => Err(ConfigError::Usage(
+            Some(_) => Err(usage!(
                 "--cipher-suites applies only to TLS 1.2, which --tls-min-version disables: remove one of these flags"
-                    .into(),
             )),
         };
     }
     let tls12 = chosen(suites, warnings)?;
     let tls13 = most == Version::Tls13;
-    match (tls12.is_empty(), tls13) {
-        (true, false) => {
-            return Err(ConfigError::Refused(
+    if tls12.is_empty() {
+        if !tls13 {
+            return Err(refused!(
                 "--cipher-suites contains no supported cipher suite for TLS 1.2, and --tls-max-version disables TLS \
                  1.3: change one of these flags"
-                    .into(),
             ));
         }
-        (true, true) => {
-            warnings.push("--cipher-suites contains no cipher suite for TLS 1.2, so only TLS 1.3 is enabled".into())
-        }
-        (false, _) => {}
+
+        warnings.push("--cipher-suites contains no cipher suite for TLS 1.2, so only TLS 1.3 is enabled".into());
     }
     Ok(Protocols { tls12, tls13 })
 }
@@ -87,7 +83,7 @@ fn version(values: &Values, name: &str) -> Result<Option<Version>, ConfigError> 
         "" => Ok(None),
         "TLS1.2" => Ok(Some(Version::Tls12)),
         "TLS1.3" => Ok(Some(Version::Tls13)),
-        other => Err(ConfigError::Usage(format!("--{name}: {other:?} is neither TLS1.2 nor TLS1.3"))),
+        other => Err(usage!("--{name}: {other:?} is neither TLS1.2 nor TLS1.3")),
     }
 }
 
@@ -105,7 +101,7 @@ fn chosen(text: &str, warnings: &mut Vec<String>) -> Result<Vec<CipherSuite>, Co
         } else if WEAK.contains(&name) {
             warnings.push(format!("--cipher-suites: {name} is too weak and has no effect"));
         } else if !TLS13.contains(&name) {
-            return Err(ConfigError::Usage(format!("--cipher-suites: unknown cipher suite {name:?}")));
+            return Err(usage!("--cipher-suites: unknown cipher suite {name:?}"));
         }
     }
     Ok(chosen)

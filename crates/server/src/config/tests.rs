@@ -501,14 +501,14 @@ fn progress_interval_has_a_floor() {
 #[test]
 fn version_and_help_take_precedence() {
     let command = |args: &[&str]| load(args.iter().map(OsString::from), []).unwrap();
-    assert!(matches!(command(&["--version"]), Command::Version));
-    assert!(matches!(command(&["--cert-file=a", "-version"]), Command::Version));
+    assert!(matches!(command(&["--version"]), Command::Print(text) if text == crate::version::text()));
+    assert!(matches!(command(&["--cert-file=a", "-version"]), Command::Print(text) if text == crate::version::text()));
     assert!(matches!(command(&["--version=false"]), Command::Run { .. }));
     assert!(matches!(command(&["salvage", "--data-dir=d"]), Command::Salvage { is_forced: false, .. }));
     assert!(matches!(command(&["salvage", "--force"]), Command::Salvage { is_forced: true, .. }));
-    assert!(matches!(command(&["salvage", "-h"]), Command::Help(text) if text.contains("--force")));
+    assert!(matches!(command(&["salvage", "-h"]), Command::Print(text) if text.contains("--force")));
     for args in [&["--help"][..], &["-h"], &["--name", "x", "-help"]] {
-        let Command::Help(text) = command(args) else { panic!("no help for {args:?}") };
+        let Command::Print(text) = command(args) else { panic!("no help for {args:?}") };
         for flag in flags::FLAGS {
             assert!(text.contains(&format!("--{}", flag.name)), "{} is missing", flag.name);
         }

@@ -5,9 +5,9 @@ use std::path::Path;
 use stentor_transport::Url;
 use stentor_transport::tls_config::{Allowed, FilePair, OwnCertificate, Protocols, TlsConfig};
 
-use super::error::ConfigError;
+use super::error::{ConfigError, refused, usage};
 use super::suites::protocols;
-use super::values::{Values, list};
+use super::values::{Values, is_everywhere, list};
 
 /// Maximum validity of a self-signed certificate in years. Longer ones could end at a date that can't be represented.
 const MAX_VALIDITY_YEARS: u64 = 1000;
@@ -75,22 +75,16 @@ pub(crate) fn both(
     if let Some(peers) = &mut peers {
         let own = matches!(peers.certificate, OwnCertificate::SelfSigned { .. });
         if own && peers.trusted_ca.is_some() {
-            return Err(ConfigError::Refused(
+            return Err(refused!(
                 "--peer-auto-tls and --peer-trusted-ca-file can't be combined, because no CA signs the generated \
                  certificates: remove one of them"
-                    .into(),
             ));
         }
         peers.compares_addresses = !values.bool("peer-skip-client-san-verification");
-    } else if let Some(url) = others_urls(values).find(Url::is_secure) {
-        return Err(PEERS.needs_certificate("initial-cluster", &url));
+    } else if let Some((_, url)) = values.members().iter().find(|(_, url)| url.is_secure()) {
+        return Err(PEERS.needs_certificate("initial-cluster", url));
     }
     Ok((clients, peers))
-}
-
-/// Returns the valid URLs in `--initial-cluster`. Errors are reported where the flag itself is read.
-fn others_urls(values: &Values) -> impl Iterator<Item = Url> {
-    list(values.text("initial-cluster")).filter_map(|item| Url::parse_peer(item.split_once('=')?.1).ok())
 }
 
 impl Side {
@@ -115,17 +109,17 @@ impl Side {
                 (self.hosts, matches!(allowed, Allowed::Hosts(_))),
             ];
             if let Some((flag, _)) = needs.iter().find(|(_, given)| *given) {
-                return Err(ConfigError::Refused(format!(
+                return Err(refused!(
                     "--{flag} needs --{}: without a CA, no certificate can be verified",
                     self.trusted_ca
-                )));
+                ));
             }
         }
         let [certificate_flag, key_flag] = self.certificate;
         let Some(certificate) = self.certificate(values, data_dir, warnings)? else {
             let idle = [(self.trusted_ca, trusted_ca.is_some()), (self.as_client[0], as_client.is_some())];
             if let Some((flag, _)) = idle.iter().find(|(_, given)| *given) {
-                return Err(ConfigError::Refused(format!("--{flag} needs --{certificate_flag} and --{key_flag}")));
+                return Err(refused!("--{flag} needs --{certificate_flag} and --{key_flag}"));
             }
             for flag in self.listen.iter().chain(self.further) {
                 if let Some(url) = values.urls(flag)?.iter().find(|url| url.is_secure()) {
@@ -143,16 +137,13 @@ impl Side {
                 ));
             }
         }
-        let compares_addresses = false;
-        Ok(Some(TlsConfig { certificate, as_client, trusted_ca, crl, allowed, compares_addresses, protocols }))
+
+        Ok(Some(TlsConfig { certificate, as_client, trusted_ca, crl, allowed, compares_addresses: false, protocols }))
     }
 
     fn needs_certificate(&self, flag: &str, url: &Url) -> ConfigError {
         let [certificate, key] = self.certificate;
-        ConfigError::Refused(format!(
-            "--{flag}: {url} requires TLS: set --{certificate} and --{key}, or --{}",
-            self.auto
-        ))
+        refused!("--{flag}: {url} requires TLS: set --{certificate} and --{key}, or --{}", self.auto)
     }
 
     fn certificate(
@@ -171,7 +162,7 @@ impl Side {
         }
         let years = values.uint("self-signed-cert-validity");
         if !(1..=MAX_VALIDITY_YEARS).contains(&years) {
-            return Err(ConfigError::Usage(format!("--self-signed-cert-validity: {years} is out of range")));
+            return Err(usage!("--self-signed-cert-validity: {years} is out of range"));
         }
         let directory = data_dir.join(OWN_DIRECTORY).join(self.directory);
         Ok(Some(OwnCertificate::SelfSigned { directory, hosts: self.own_hosts(values)?, years }))
@@ -182,8 +173,7 @@ impl Side {
         let mut hosts = Vec::new();
         for flag in self.listen.iter().chain([&self.advertise]) {
             for url in values.urls(flag)? {
-                let everywhere = url.host().parse::<std::net::IpAddr>().is_ok_and(|address| address.is_unspecified());
-                if !url.host().is_empty() && !everywhere && !hosts.iter().any(|host| host == url.host()) {
+                if url.socket().is_none() && !is_everywhere(&url) && !hosts.iter().any(|host| host == url.host()) {
                     hosts.push(url.host().to_owned());
                 }
             }
@@ -197,10 +187,7 @@ impl Side {
             (names, hosts) if names.is_empty() && hosts.is_empty() => Ok(Allowed::Any),
             (names, hosts) if hosts.is_empty() => Ok(Allowed::CommonNames(names)),
             (names, hosts) if names.is_empty() => Ok(Allowed::Hosts(hosts)),
-            _ => Err(ConfigError::Refused(format!(
-                "--{} and --{} can't be combined: remove one of them",
-                self.common_names, self.hosts
-            ))),
+            _ => Err(refused!("--{} and --{} can't be combined: remove one of them", self.common_names, self.hosts)),
         }
     }
 }
@@ -210,8 +197,8 @@ fn pair(values: &Values, [certificate, key]: [&str; 2]) -> Result<Option<FilePai
     match (values.path(certificate), values.path(key)) {
         (Some(certificate), Some(key)) => Ok(Some(FilePair { certificate, key })),
         (None, None) => Ok(None),
-        (Some(_), None) => Err(ConfigError::Refused(format!("--{certificate} needs --{key}"))),
-        (None, Some(_)) => Err(ConfigError::Refused(format!("--{key} needs --{certificate}"))),
+        (Some(_), None) => Err(refused!("--{certificate} needs --{key}")),
+        (None, Some(_)) => Err(refused!("--{key} needs --{certificate}")),
     }
 }
 

@@ -6,7 +6,7 @@ use stentor_node::TokenKind;
 #[cfg(feature = "jwt")]
 use stentor_node::{Jwt, JwtSettings, Key};
 
-use super::error::ConfigError;
+use super::error::{ConfigError, usage};
 use super::values::Values;
 
 /// The costs that bcrypt supports.
@@ -27,7 +27,7 @@ pub(super) fn tokens(values: &Values, warnings: &mut Vec<String>) -> Result<Toke
             Ok(TokenKind::Simple(Duration::from_secs(values.uint("auth-token-ttl").max(1))))
         }
         "jwt" => jwt(options, warnings),
-        _ => Err(ConfigError::Usage(format!("--auth-token={text}: the type of token must be simple or jwt"))),
+        _ => Err(usage!("--auth-token={text}: the type of token must be simple or jwt")),
     }
 }
 
@@ -38,19 +38,19 @@ pub(super) fn tokens(values: &Values, warnings: &mut Vec<String>) -> Result<Toke
 pub(super) fn bcrypt_cost(values: &Values) -> Result<u32, ConfigError> {
     let cost = values.uint("bcrypt-cost");
     let valid = u32::try_from(cost).ok().filter(|_| COSTS.contains(&cost));
-    valid.ok_or_else(|| ConfigError::Usage(format!("--bcrypt-cost={cost} must be from 4 to 31")))
+    valid.ok_or_else(|| usage!("--bcrypt-cost={cost} must be from 4 to 31"))
 }
 
 #[cfg(not(feature = "jwt"))]
 fn jwt(_: &str, _: &mut Vec<String>) -> Result<TokenKind, ConfigError> {
-    Err(ConfigError::Usage("--auth-token=jwt: this server was built without the feature `jwt`".into()))
+    Err(usage!("--auth-token=jwt: this server was built without the feature `jwt`"))
 }
 
 #[cfg(feature = "jwt")]
 fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigError> {
-    let refuse = |why: String| ConfigError::Usage(format!("--auth-token=jwt: {why}"));
-    let read =
-        |path: &str| std::fs::read(path).map(Key).map_err(|error| refuse(format!("{path} can't be read: {error}")));
+    let read = |path: &str| {
+        std::fs::read(path).map(Key).map_err(|error| usage!("--auth-token=jwt: {path} can't be read: {error}"))
+    };
     let mut settings =
         JwtSettings { sign_method: String::new(), public_key: None, private_key: None, ttl: Duration::from_secs(300) };
     for option in options.split(',').filter(|option| !option.is_empty()) {
@@ -62,16 +62,16 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
             "pub-key" => settings.public_key = Some(read(value)?),
             "priv-key" => settings.private_key = Some(read(value)?),
             "ttl" => {
-                settings.ttl =
-                    stentor_proto::parse_duration(value).map_err(|error| refuse(format!("ttl={value}: {error}")))?;
+                settings.ttl = stentor_proto::parse_duration(value)
+                    .map_err(|error| usage!("--auth-token=jwt: ttl={value}: {error}"))?;
             }
             _ => warnings.push(format!("--auth-token=jwt: unknown option {name} has no effect")),
         }
     }
     if settings.sign_method.is_empty() {
-        return Err(refuse("sign-method is missing, for example sign-method=RS256".into()));
+        return Err(usage!("--auth-token=jwt: sign-method is missing, for example sign-method=RS256"));
     }
     // Reports invalid keys before anything is started.
-    Jwt::new(&settings).map_err(|error| refuse(error.to_string()))?;
+    Jwt::new(&settings).map_err(|error| usage!("--auth-token=jwt: {error}"))?;
     Ok(TokenKind::Jwt(settings))
 }

@@ -36,9 +36,9 @@ const URGENT: &[&str] = &[
 const MAX_WINDOW_BYTES: usize = 1 << 20;
 
 impl Config {
-    /// Returns the URLs of all sockets.
-    pub(crate) fn listen_urls(&self) -> [&Vec<Url>; 4] {
-        [&self.listen_client_urls, &self.listen_client_http_urls, &self.listen_metrics_urls, &self.listen_peer_urls]
+    /// Returns the URLs of all sockets that use the certificates for clients.
+    pub(crate) fn client_listeners(&self) -> impl Iterator<Item = &Url> {
+        self.listen_client_urls.iter().chain(&self.listen_client_http_urls).chain(&self.listen_metrics_urls)
     }
 
     /// Removes all sockets.
@@ -82,12 +82,11 @@ impl Config {
             max_concurrent_streams: None,
             keepalive: PEER_KEEPALIVE,
             max_message_bytes: self.node.max_message_bytes(),
-            // A budget of its own, so that clients can't cause members to be disconnected.
-            max_buffer_bytes: self.max_buffer_bytes,
-            slow_call: self.warning_unary_request_duration,
             waiting_calls: &[],
             urgent_calls: &[],
             stream_window_bytes: MAX_WINDOW_BYTES as u32,
+            // The budget has the same size, but is separate, so that clients can't cause members to be disconnected.
+            ..self.client_transport()
         }
     }
 }

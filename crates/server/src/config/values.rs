@@ -2,14 +2,15 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use stentor_proto::{ParseDurationError, parse_size};
 use stentor_transport::{Url, UrlError};
 
-use super::error::ConfigError;
-use super::flags::{Effect, Flag, Kind, find};
+use super::error::{ConfigError, usage};
+use super::flags::{Effect, Flag, Kind, default, find};
 
 /// Flags for which 0 selects the default, as in etcd.
 const ZERO_IS_DEFAULT: [&str; 2] = ["compaction-batch-limit", "max-concurrent-streams"];
@@ -38,7 +39,7 @@ impl Values {
     /// Sets a value, replacing an earlier one. `origin` is its source, for error messages.
     pub(crate) fn set(&mut self, flag: &'static Flag, text: String, origin: &str) -> Result<(), ConfigError> {
         let text = normalize(flag.kind, &text)
-            .map_err(|why| ConfigError::Usage(format!("{origin}: the value {text:?} of --{} {why}", flag.name)))?;
+            .map_err(|why| usage!("{origin}: the value {text:?} of --{} {why}", flag.name))?;
         let text = if text == "0" && ZERO_IS_DEFAULT.contains(&flag.name) { flag.default.to_owned() } else { text };
         let is_read = self.given.get(flag.name).is_some_and(|old| old.is_read.get() && old.text == text);
         self.given.insert(flag.name, Given { flag, text, is_read: is_read.into() });
@@ -88,16 +89,12 @@ impl Values {
                 given.is_read.set(true);
                 &given.text
             }
-            None => find(name).map_or("", |flag| flag.default),
+            None => default(name),
         }
     }
 
     pub(crate) fn bool(&self, name: &str) -> bool {
         parse_bool(self.text(name)).unwrap_or(false)
-    }
-
-    pub(crate) fn int(&self, name: &str) -> i64 {
-        self.text(name).parse().unwrap_or(0)
     }
 
     pub(crate) fn uint(&self, name: &str) -> u64 {
@@ -123,21 +120,35 @@ impl Values {
         self.urls_by(name, Url::parse_listen)
     }
 
+    /// Returns the valid entries of `--initial-cluster`. The others are reported where the flag itself is read.
+    pub(super) fn members(&self) -> Vec<(String, Url)> {
+        let entries = list(self.text("initial-cluster")).filter_map(|item| item.split_once('='));
+        entries.filter_map(|(name, url)| Some((name.to_owned(), Url::parse_peer(url).ok()?))).collect()
+    }
+
+    /// Returns whether a flag has a value that is not empty.
+    pub(super) fn has(&self, name: &str) -> bool {
+        !self.text(name).is_empty()
+    }
+
     /// Returns the path that a flag contains, if any.
     pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.text(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
     }
 
     fn urls_by(&self, name: &str, parse: fn(&str) -> Result<Url, UrlError>) -> Result<Vec<Url>, ConfigError> {
-        list(self.text(name))
-            .map(|text| parse(text).map_err(|why| ConfigError::Usage(format!("--{name}: {text} {why}"))))
-            .collect()
+        list(self.text(name)).map(|text| parse(text).map_err(|why| usage!("--{name}: {text} {why}"))).collect()
     }
 }
 
 /// Returns the items of a comma-separated list, without empty ones.
 pub(crate) fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// Returns whether a URL stands for all addresses of the machine, so that nobody can connect to it.
+pub(super) fn is_everywhere(url: &Url) -> bool {
+    url.socket().is_none() && (url.host().is_empty() || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()))
 }
 
 /// Parses a boolean in any form that etcd accepts on its command line or in files.

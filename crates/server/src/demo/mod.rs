@@ -6,9 +6,7 @@
 mod actors;
 mod shop;
 
-use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::process::ExitCode;
 
 use futures::future::join_all;
 use stentor_node::{Disks, Environment};
@@ -20,7 +18,7 @@ use tracing::level_filters::LevelFilter;
 use crate::config::embedded::Embedding;
 use crate::config::{Config, LogConfig, LogFormat};
 use crate::server::Host;
-use crate::{Server, logging};
+use crate::{Server, logging, process};
 
 /// The port that clients use by default.
 const USUAL_PORT: u16 = 2379;
@@ -35,13 +33,7 @@ const QUOTA_MIB: u64 = 16;
 const KEPT_HOURS: u64 = 2;
 
 /// Runs the demo until SIGTERM or SIGINT. Without an address, it takes the usual port, or else a free one.
-pub fn run(listen: Option<SocketAddr>) -> ExitCode {
-    let Err(error) = try_run(listen) else { return ExitCode::SUCCESS };
-    let _ = writeln!(std::io::stderr(), "stentor: the demo has failed: {error}");
-    ExitCode::FAILURE
-}
-
-fn try_run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
+pub fn run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
     // Warnings about the slow watcher would push the instructions off the screen.
     logging::init(&LogConfig { level: LevelFilter::ERROR, format: LogFormat::Console, ..LogConfig::default() })?;
     let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
@@ -70,8 +62,7 @@ async fn serve(config: Config, is_displaced: bool) -> Result<(), BoxError> {
     server.ready().await?;
     let (node, url) = server.node().zip(server.client_urls().pop()).ok_or("the server has stopped")?;
     actors::add_accounts(&node).await?;
-    // The demo keeps running if stdout is closed.
-    let _ = std::io::stdout().write_all(instructions(&url, mistake, is_displaced).as_bytes());
+    process::print(&instructions(&url, mistake, is_displaced));
     let watchers: Vec<_> = actors::WATCHERS.iter().map(|watcher| watcher.keep_watching(&url)).collect();
     tokio::select! {
         biased;

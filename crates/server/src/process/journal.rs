@@ -2,9 +2,7 @@
 
 use std::error::Error;
 use std::fmt::Write as _;
-use std::io::Write as _;
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use stentor_journal::{Database, DatabaseError, ErrorKind, Exchange};
@@ -12,6 +10,7 @@ use stentor_node::Environment;
 use stentor_node::journal::{JournalError, restore};
 use tokio::time::{sleep, timeout};
 
+use super::Outcome;
 use crate::config::{JournalCommand, JournalConfig};
 use crate::data_dir::Restorable;
 use crate::{descriptors, private};
@@ -23,27 +22,10 @@ const LIST_TIME: Duration = Duration::from_secs(60);
 const LOOKS: u64 = 10;
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The text to print, or why the command has failed.
-type Outcome = Result<String, Box<dyn Error>>;
-
-/// Runs a command, and prints the result. Returns status 0 if it has succeeded.
-pub fn journal(command: &JournalCommand, journal: &JournalConfig) -> ExitCode {
+/// Runs a command.
+pub fn journal(command: &JournalCommand, journal: &JournalConfig) -> Outcome {
     private::set_umask();
     descriptors::raise_limit();
-    // `println!` would panic if the reader of the output has gone.
-    match run(command, journal) {
-        Ok(text) => {
-            let _ = std::io::stdout().write_all(text.as_bytes());
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            let _ = writeln!(std::io::stderr(), "stentor: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn run(command: &JournalCommand, journal: &JournalConfig) -> Outcome {
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
         match command {
             JournalCommand::List => list(journal).await,

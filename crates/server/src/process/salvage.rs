@@ -1,37 +1,30 @@
 //! The command `stentor salvage`, which accepts the loss of damaged data.
 
-use std::io::Write as _;
-use std::process::ExitCode;
-
 use stentor_mvcc::Losses;
 
+use super::Outcome;
 use crate::config::Config;
 use crate::data_dir::salvage::{self as saving, SalvageError, Salvaged};
 use crate::data_dir::{copy, quoted};
 use crate::{descriptors, private};
 
-/// Salvages the data directory of a stopped member, and prints the result. Returns status 0 if the member can be started
-/// afterwards. `is_forced` allows this for a member of a cluster with other voters.
-pub fn salvage(config: &Config, is_forced: bool) -> ExitCode {
+/// Salvages the data directory of a stopped member. Succeeds if the member can be started afterwards.
+/// `is_forced` allows this for a member of a cluster with other voters.
+pub fn salvage(config: &Config, is_forced: bool) -> Outcome {
     private::set_umask();
     descriptors::raise_limit();
     let located = copy::locate_data(config);
     // Salvaging reports the same error.
     let config = located.as_deref().unwrap_or(config);
     let path = config.data_dir.display();
-    // `println!` would panic if the reader of the output has gone.
-    let text = match saving::salvage(config, is_forced) {
-        Ok(None) => format!("The data in {path} is intact. Nothing was changed."),
-        Ok(Some(salvaged)) => report(&salvaged),
-        Err(error) => {
-            let advice =
-                if matches!(error, SalvageError::NothingLeft(_)) { how_to_restore(config) } else { String::new() };
-            let _ = writeln!(std::io::stderr(), "stentor: can't salvage {path}: {error}{advice}");
-            return ExitCode::FAILURE;
+    match saving::salvage(config, is_forced) {
+        Ok(None) => Ok(format!("The data in {path} is intact. Nothing was changed.\n")),
+        Ok(Some(salvaged)) => Ok(report(&salvaged) + "\n"),
+        Err(error @ SalvageError::NothingLeft(_)) => {
+            Err(format!("can't salvage {path}: {error}{}", how_to_restore(config)).into())
         }
-    };
-    let _ = writeln!(std::io::stdout(), "{text}");
-    ExitCode::SUCCESS
+        Err(error) => Err(format!("can't salvage {path}: {error}").into()),
+    }
 }
 
 fn report(salvaged: &Salvaged) -> String {

@@ -141,6 +141,6 @@ async fn close_arrivals(socket: &mut SocketAcceptor) {
 
 /// Returns the limits for connections. A server without sockets needs no file descriptors for them.
 pub(super) fn connections(config: &Config) -> Result<Connections, TooFew> {
-    let has_sockets = config.listen_urls().iter().any(|urls| !urls.is_empty());
+    let has_sockets = config.client_listeners().chain(&config.listen_peer_urls).next().is_some();
     if has_sockets { descriptors::connections(descriptors::limit()) } else { Ok(Connections::default()) }
 }

@@ -17,8 +17,7 @@ use crate::config::Config;
 
 /// Reads the certificates for clients, if any URL needs them.
 pub(super) fn for_clients(config: &Config) -> Result<Option<Acceptor>, TlsError> {
-    let urls = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
-    let needed = urls.into_iter().flatten().any(Url::is_secure);
+    let needed = config.client_listeners().any(Url::is_secure);
     config.client_tls.as_ref().filter(|_| needed).map(Acceptor::load).transpose()
 }
 
