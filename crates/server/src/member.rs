@@ -31,7 +31,7 @@ use tonic_health::server::HealthReporter;
 use crate::audit::AuditLog;
 use crate::config::Config;
 use crate::coordination::{Background, Coordination};
-use crate::http::{self, Alarm, Probe, ProbeFuture};
+use crate::http::{self, Probe};
 use crate::metrics::Metrics;
 use crate::rpc::relay::Relaying;
 use crate::snapshots::Scheduler;
@@ -339,12 +339,7 @@ impl MemberProbe {
     }
 }
 
-/// Reads the key `health`, which normally doesn't exist. Only the read itself must succeed.
-fn health_read(view: &View) -> Result<(), String> {
-    let request = RangeRequest { key: "health".into(), limit: 1, ..RangeRequest::default() };
-    view.range(&request).map(|_| ()).map_err(|e| e.to_string())
-}
-
+#[tonic::async_trait]
 impl Probe for MemberProbe {
     fn alive(&self) -> Result<(), String> {
         // This must not depend on other members: restarting a member for lack of a majority would make the outage
@@ -359,12 +354,8 @@ impl Probe for MemberProbe {
         }
     }
 
-    fn alarms(&self) -> Vec<Alarm> {
-        let alarm = |kind| match kind {
-            AlarmKind::NoSpace => Alarm::NoSpace,
-            AlarmKind::Corrupt => Alarm::Corrupt,
-        };
-        self.node.view().all_alarms().map(|a| alarm(a.kind)).collect()
+    fn alarms(&self) -> Vec<AlarmKind> {
+        self.node.view().all_alarms().map(|alarm| alarm.kind).collect()
     }
 
     fn has_leader(&self) -> bool {
@@ -375,16 +366,9 @@ impl Probe for MemberProbe {
         self.node.local.is_learner()
     }
 
-    fn serializable_read(&self) -> ProbeFuture<'_> {
-        Box::pin(async {
-            self.check_standing()?;
-            health_read(&self.node.reads.read(Consistency::Serializable).await.map_err(|e| e.to_string())?)
-        })
-    }
-
-    fn linearizable_read(&self) -> ProbeFuture<'_> {
-        Box::pin(async {
-            self.check_standing()?;
+    async fn read(&self, consistency: Consistency) -> Result<(), String> {
+        self.check_standing()?;
+        if consistency == Consistency::Linearizable {
             // Clients should use another member if this one can't write, even if it can still read.
             if let Some(obstacle) = self.node.writes.obstacle() {
                 return Err(obstacle.to_string());
@@ -396,8 +380,11 @@ impl Probe for MemberProbe {
             if !self.has_source() {
                 return Err(EtcdError::NoLeader.to_string());
             }
-            health_read(&self.node.reads.read(Consistency::Linearizable).await.map_err(|e| e.to_string())?)
-        })
+        }
+        let view = self.node.reads.read(consistency).await.map_err(|e| e.to_string())?;
+        // The key normally doesn't exist. Only the read itself must succeed.
+        let request = RangeRequest { key: "health".into(), limit: 1, ..RangeRequest::default() };
+        view.range(&request).map(drop).map_err(|e| e.to_string())
     }
 
     fn measure(&self) {

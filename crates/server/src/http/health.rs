@@ -2,15 +2,17 @@
 
 use std::fmt::Write as _;
 use std::time::Duration;
-use stentor_node::Consistency;
 
-use super::probe::{Alarm, Probe, ProbeFuture};
+use stentor_node::Consistency;
+use stentor_state::AlarmKind;
+
+use super::probe::Probe;
 
 /// Maximum time for the read of a health check. A slower one counts as failed, since the caller would have given up.
 const READ_TIME: Duration = Duration::from_secs(5);
 
 /// Health check. The names are the ones that etcd uses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum Check {
     /// Checks only whether the process works, although it has the name of etcd's read check. Restarting a member
     /// because of a slow read would make an outage worse.
@@ -40,11 +42,13 @@ impl Check {
     async fn run(self, probe: &dyn Probe) -> Result<(), String> {
         match self {
             Check::Alive => probe.alive(),
-            Check::DataCorruption if probe.alarms().contains(&Alarm::Corrupt) => Err("alarm activated: CORRUPT".into()),
+            Check::DataCorruption if probe.alarms().contains(&AlarmKind::Corrupt) => {
+                Err("alarm activated: CORRUPT".into())
+            }
             Check::NonLearner if probe.is_learner() => Err("the member is a learner".into()),
             Check::DataCorruption | Check::NonLearner => Ok(()),
-            Check::SerializableRead => in_time(probe.serializable_read()).await,
-            Check::LinearizableRead => in_time(probe.linearizable_read()).await,
+            Check::SerializableRead => read(probe, Consistency::Serializable).await,
+            Check::LinearizableRead => read(probe, Consistency::Linearizable).await,
         }
     }
 }
@@ -68,21 +72,19 @@ pub(super) async fn run(probe: &dyn Probe, checks: &[Check]) -> (bool, String) {
 
 /// Runs the checks of /health: no active alarms except for the excluded ones, a known leader, and a read. A
 /// serializable read needs only this member, so no leader is required.
-pub(super) async fn health(probe: &dyn Probe, exclude: &[String], consistency: Consistency) -> Result<(), String> {
-    if let Some(alarm) = probe.alarms().iter().find(|alarm| !exclude.iter().any(|name| name == alarm.name())) {
-        return Err(format!("ALARM {}", alarm.name()));
+pub(super) async fn health(probe: &dyn Probe, exclude: &[&str], consistency: Consistency) -> Result<(), String> {
+    let mut alarms = probe.alarms().into_iter().map(|alarm| alarm.to_wire().as_str_name());
+    if let Some(alarm) = alarms.find(|alarm| !exclude.contains(alarm)) {
+        return Err(format!("ALARM {alarm}"));
     }
-    if consistency == Consistency::Serializable {
-        return in_time(probe.serializable_read()).await.map_err(|why| format!("RANGE ERROR:{why}"));
-    }
-    if !probe.has_leader() {
+    if consistency == Consistency::Linearizable && !probe.has_leader() {
         return Err("RAFT NO LEADER".into());
     }
-    in_time(probe.linearizable_read()).await.map_err(|why| format!("RANGE ERROR:{why}"))
+    read(probe, consistency).await.map_err(|why| format!("RANGE ERROR:{why}"))
 }
 
-async fn in_time(read: ProbeFuture<'_>) -> Result<(), String> {
-    match tokio::time::timeout(READ_TIME, read).await {
+async fn read(probe: &dyn Probe, consistency: Consistency) -> Result<(), String> {
+    match tokio::time::timeout(READ_TIME, probe.read(consistency)).await {
         Ok(result) => result,
         Err(_) => Err(format!("no response within {} s", READ_TIME.as_secs())),
     }

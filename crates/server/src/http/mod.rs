@@ -8,15 +8,14 @@ mod tests;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::body::Body;
-use axum::extract::{Path, RawQuery, State};
-use axum::response::Response;
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
-use http::header::{ALLOW, CONTENT_TYPE, HeaderName};
-use http::{HeaderValue, Method, StatusCode};
+use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{Method, StatusCode, Uri};
 use stentor_node::Consistency;
 
-pub use probe::{Alarm, Probe, ProbeFuture};
+pub use probe::Probe;
 
 use crate::metrics::{self, Metrics};
 use crate::version;
@@ -35,10 +34,10 @@ struct Context {
 pub fn router(probe: Arc<dyn Probe>, metrics: Metrics, gateway: Router) -> Router {
     Router::new()
         .route("/health", any(health))
-        .route("/livez", any(live))
-        .route("/livez/{check}", any(live_one))
-        .route("/readyz", any(ready))
-        .route("/readyz/{check}", any(ready_one))
+        .route("/livez", any(checks))
+        .route("/livez/{check}", any(checks))
+        .route("/readyz", any(checks))
+        .route("/readyz/{check}", any(checks))
         .route("/version", any(version))
         .route("/metrics", any(metrics_text))
         .fallback(|| async { not_found() })
@@ -46,12 +45,12 @@ pub fn router(probe: Arc<dyn Probe>, metrics: Metrics, gateway: Router) -> Route
         .merge(gateway)
 }
 
-async fn health(State(context): State<Context>, method: Method, RawQuery(query): RawQuery) -> Response {
+async fn health(State(context): State<Context>, method: Method, uri: Uri) -> Response {
     if method != Method::GET {
         return not_allowed();
     }
-    let query = Query::parse(query.as_deref());
-    match health::health(&*context.probe, &query.exclude, Consistency::from_serializable(query.serializable)).await {
+    let consistency = Consistency::from_serializable(parameter(&uri, "serializable").ends_with(&["true"]));
+    match health::health(&*context.probe, &parameter(&uri, "exclude"), consistency).await {
         Ok(()) => {
             context.metrics.health_success.inc();
             reply(StatusCode::OK, PLAIN, r#"{"health":"true","reason":""}"#.into())
@@ -65,43 +64,13 @@ async fn health(State(context): State<Context>, method: Method, RawQuery(query):
     }
 }
 
-async fn live(State(context): State<Context>, method: Method, RawQuery(query): RawQuery) -> Response {
-    checks(context, method, query, health::LIVE, None).await
-}
-
-async fn live_one(
-    State(context): State<Context>,
-    method: Method,
-    Path(check): Path<String>,
-    RawQuery(query): RawQuery,
-) -> Response {
-    checks(context, method, query, health::LIVE, Some(check)).await
-}
-
-async fn ready(State(context): State<Context>, method: Method, RawQuery(query): RawQuery) -> Response {
-    checks(context, method, query, health::READY, None).await
-}
-
-async fn ready_one(
-    State(context): State<Context>,
-    method: Method,
-    Path(check): Path<String>,
-    RawQuery(query): RawQuery,
-) -> Response {
-    checks(context, method, query, health::READY, Some(check)).await
-}
-
-async fn checks(
-    context: Context,
-    method: Method,
-    query: Option<String>,
-    all: &[health::Check],
-    only: Option<String>,
-) -> Response {
-    let query = Query::parse(query.as_deref());
-    let is_wanted = |check: &&health::Check| match &only {
+/// Answers /livez and /readyz, which may be followed by the name of one check.
+async fn checks(State(context): State<Context>, method: Method, uri: Uri) -> Response {
+    let all = if uri.path().starts_with("/livez") { health::LIVE } else { health::READY };
+    let only = uri.path().split('/').nth(2);
+    let is_wanted = |check: &&health::Check| match only {
         Some(name) => check.name() == name,
-        None => !query.exclude.iter().any(|name| name == check.name()),
+        None => !parameter(&uri, "exclude").contains(&check.name()),
     };
     let wanted: Vec<_> = all.iter().filter(is_wanted).copied().collect();
     if only.is_some() && wanted.is_empty() {
@@ -115,7 +84,7 @@ async fn checks(
         tracing::warn!(checks = lines.trim_end(), "readiness check failed");
         return reply(StatusCode::SERVICE_UNAVAILABLE, PLAIN, lines);
     }
-    let body = if query.verbose { format!("{lines}ok\n") } else { "ok\n".to_owned() };
+    let body = if parameter(&uri, "verbose").is_empty() { "ok\n".to_owned() } else { lines + "ok\n" };
     reply(StatusCode::OK, PLAIN, body)
 }
 
@@ -139,12 +108,7 @@ async fn metrics_text(State(context): State<Context>) -> Response {
 }
 
 fn reply(status: StatusCode, kind: &'static str, body: String) -> Response {
-    let mut response = Response::new(Body::from(body));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    headers.insert(HeaderName::from_static("x-content-type-options"), HeaderValue::from_static("nosniff"));
-    response
+    (status, [(CONTENT_TYPE, kind), (X_CONTENT_TYPE_OPTIONS, "nosniff")], body).into_response()
 }
 
 fn not_found() -> Response {
@@ -152,32 +116,11 @@ fn not_found() -> Response {
 }
 
 fn not_allowed() -> Response {
-    let mut response = reply(StatusCode::METHOD_NOT_ALLOWED, PLAIN, "Method Not Allowed\n".into());
-    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-    response
+    ([(ALLOW, "GET")], reply(StatusCode::METHOD_NOT_ALLOWED, PLAIN, "Method Not Allowed\n".into())).into_response()
 }
 
-/// Query parameters of the endpoints. Unknown parameters are ignored.
-#[derive(Debug, Default)]
-struct Query {
-    verbose: bool,
-    serializable: bool,
-    exclude: Vec<String>,
-}
-
-impl Query {
-    fn parse(text: Option<&str>) -> Query {
-        let mut query = Query::default();
-        for pair in text.unwrap_or_default().split('&') {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            match name {
-                "verbose" => query.verbose = true,
-                "serializable" => query.serializable = value == "true",
-                // Names of checks and alarms contain no characters that need escaping.
-                "exclude" if !value.is_empty() => query.exclude.push(value.to_owned()),
-                _ => {}
-            }
-        }
-        query
-    }
+/// Returns all values of a query parameter. Names of checks and alarms contain no characters that need escaping.
+fn parameter<'u>(uri: &'u Uri, wanted: &str) -> Vec<&'u str> {
+    let pairs = uri.query().unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.filter(|(name, _)| *name == wanted).map(|(_, value)| value).collect()
 }

@@ -2,8 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use axum::body::Body;
 use http::Request;
 use http_body_util::BodyExt as _;
+use stentor_state::AlarmKind;
 use tower::Service as _;
 
 use super::*;
@@ -21,13 +23,14 @@ struct Fake {
     hangs: AtomicBool,
 }
 
+#[tonic::async_trait]
 impl Probe for Fake {
     fn alive(&self) -> Result<(), String> {
         if self.dead.load(Relaxed) { Err("the apply worker has ended".into()) } else { Ok(()) }
     }
 
-    fn alarms(&self) -> Vec<Alarm> {
-        let raised = [(&self.no_space, Alarm::NoSpace), (&self.corrupt, Alarm::Corrupt)];
+    fn alarms(&self) -> Vec<AlarmKind> {
+        let raised = [(&self.no_space, AlarmKind::NoSpace), (&self.corrupt, AlarmKind::Corrupt)];
         raised.iter().filter(|(flag, _)| flag.load(Relaxed)).map(|(_, alarm)| *alarm).collect()
     }
 
@@ -39,18 +42,12 @@ impl Probe for Fake {
         self.learner.load(Relaxed)
     }
 
-    fn serializable_read(&self) -> ProbeFuture<'_> {
-        Box::pin(async {
-            if self.hangs.load(Relaxed) {
-                std::future::pending::<()>().await;
-            }
-            Ok(())
-        })
-    }
-
-    fn linearizable_read(&self) -> ProbeFuture<'_> {
-        let failed = self.no_barrier.load(Relaxed);
-        Box::pin(async move { if failed { Err("etcdserver: no leader".into()) } else { Ok(()) } })
+    async fn read(&self, consistency: Consistency) -> Result<(), String> {
+        match consistency {
+            Consistency::Serializable if self.hangs.load(Relaxed) => std::future::pending().await,
+            Consistency::Linearizable if self.no_barrier.load(Relaxed) => Err("etcdserver: no leader".into()),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::routing::any;
+use stentor_node::Consistency;
+use stentor_state::AlarmKind;
 use stentor_transport::{App, ConnectionLimit, Port, Server};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -14,7 +16,7 @@ use tonic::service::Routes;
 use super::sockets::{self, Bound, ClientSockets, attach};
 use super::{Failure, tls};
 use crate::config::Config;
-use crate::http::{self, Alarm, Probe, ProbeFuture};
+use crate::http::{self, Probe};
 use crate::metrics::Metrics;
 
 /// Maximum time for health checks to finish when the member takes over.
@@ -75,12 +77,13 @@ pub(super) fn refuse_all(status: Status) -> Routes {
 /// Fails all reads with a reason.
 struct NotReady(String);
 
+#[tonic::async_trait]
 impl Probe for NotReady {
     fn alive(&self) -> Result<(), String> {
         Ok(())
     }
 
-    fn alarms(&self) -> Vec<Alarm> {
+    fn alarms(&self) -> Vec<AlarmKind> {
         Vec::new()
     }
 
@@ -93,11 +96,7 @@ impl Probe for NotReady {
         false
     }
 
-    fn serializable_read(&self) -> ProbeFuture<'_> {
-        Box::pin(async { Err(self.0.clone()) })
-    }
-
-    fn linearizable_read(&self) -> ProbeFuture<'_> {
-        self.serializable_read()
+    async fn read(&self, _: Consistency) -> Result<(), String> {
+        Err(self.0.clone())
     }
 }
