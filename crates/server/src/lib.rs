@@ -118,6 +118,7 @@ pub mod instance;
 pub mod member;
 #[doc(hidden)]
 pub mod metrics;
+mod pages;
 mod prefixes;
 #[doc(hidden)]
 pub mod rpc;

@@ -60,31 +60,32 @@ pub(crate) fn routes(
     }
     let (local, reads, writes) = (|| node.local.clone(), || node.reads.clone(), || node.writes.clone());
     let diagnostics = Diagnostics::new(node, config, metrics, relay.clone());
-    let snapshot_sent = diagnostics.snapshot_sent_unix_ms.clone();
-    let maintenance = MaintenanceService::new(
-        local(),
-        reads(),
-        writes(),
-        node.leadership.clone(),
-        node.maintenance.clone(),
-        snapshot_sent,
-        relay.clone(),
-    );
+    let maintenance = MaintenanceService {
+        local: local(),
+        reads: reads(),
+        writes: writes(),
+        leadership: node.leadership.clone(),
+        maintenance: node.maintenance.clone(),
+        snapshot_sent_unix_ms: diagnostics.snapshot_sent_unix_ms.clone(),
+        relay: relay.clone(),
+    };
     let relay =
         RelayService { local: local(), reads: reads(), promotion: node.promotion.clone(), hub: hub.clone(), relay };
     let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
     let introspection = IntrospectionService::new(node, hub, diagnostics);
-    let mut routes = Routes::new(health);
-    routes = routes
+    let lease = LeaseService { local: local(), reads: reads(), leases: node.leases.clone(), stop: stop.clone() };
+    let cluster = ClusterService { local: local(), reads: reads(), membership: node.membership.clone() };
+    let auth = AuthService { local: local(), reads: reads(), accounts: node.accounts.clone() };
+    let routes = Routes::new(health)
         .add_service(limited!(RelayServer, relay))
         .add_service(limited!(IntrospectionServer, introspection))
         .add_service(limited!(HistoryServer, history))
-        .add_service(limited!(LeaseServer, LeaseService::new(local(), reads(), node.leases.clone(), stop.clone())))
-        .add_service(limited!(ClusterServer, ClusterService::new(local(), reads(), node.membership.clone())))
+        .add_service(limited!(LeaseServer, lease))
+        .add_service(limited!(ClusterServer, cluster))
         .add_service(limited!(MaintenanceServer, maintenance))
-        .add_service(limited!(AuthServer, AuthService::new(local(), reads(), node.accounts.clone())))
-        .add_service(limited!(LockServer, LockService::new(coordination.clone())))
-        .add_service(limited!(ElectionServer, ElectionService::new(coordination)))
+        .add_service(limited!(AuthServer, auth))
+        .add_service(limited!(LockServer, LockService(coordination.clone())))
+        .add_service(limited!(ElectionServer, ElectionService(coordination)))
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
     let generated = routes.into_axum_router().layer(map_response(hold_share));

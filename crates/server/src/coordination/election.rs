@@ -45,11 +45,8 @@ impl Coordination {
     /// Returns [`Error::NotLeader`] if its key is gone.
     pub(crate) async fn proclaim(&self, leader: Option<LeaderKey>, value: Bytes) -> Result<Revision, Error> {
         let LeaderKey { key, rev, lease, .. } = leader.ok_or(Error::LeaderMissing)?;
-        let put = match LeaseId::new(lease) {
-            Some(lease) => store::put(&key, value, lease),
-            None => store::put_value(&key, value),
-        };
-        let proclaimed = self.store.txn([store::created_at(&key, revision(rev))], [put], []).await?;
+        let put = store::put(&key, value, LeaseId::new(lease));
+        let proclaimed = self.store.write(Some(store::created_at(&key, revision(rev))), put).await?;
         if proclaimed.succeeded { Ok(proclaimed.revision) } else { Err(Error::NotLeader) }
     }
 
@@ -57,7 +54,7 @@ impl Coordination {
     pub(crate) async fn resign(&self, leader: Option<LeaderKey>) -> Result<Revision, Error> {
         let LeaderKey { key, rev, .. } = leader.ok_or(Error::LeaderMissing)?;
         let is_same = store::created_at(&key, revision(rev));
-        Ok(self.store.txn([is_same], [store::delete(key)], []).await?.revision)
+        Ok(self.store.write(Some(is_same), store::delete(key)).await?.revision)
     }
 
     /// Returns the current leader, and then each proclamation and each new leader, in order. Waits while there is none.

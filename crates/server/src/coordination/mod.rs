@@ -22,11 +22,11 @@ mod store;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use stentor_dataplane::caller;
 use stentor_mvcc::LeaseId;
 use stentor_node::{Node, ProposeError};
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::{EtcdError, Revision};
-use stentor_state::Caller;
 use stentor_watch::Hub;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -123,9 +123,9 @@ impl Coordination {
         Coordination { store: Store::new(node, hub), background, stop }
     }
 
-    /// Returns the same locks and elections on behalf of another caller.
-    pub(crate) fn on_behalf_of(&self, caller: Caller) -> Coordination {
-        Coordination { store: self.store.on_behalf_of(caller), ..self.clone() }
+    /// Returns the same locks and elections on behalf of the caller of a request.
+    pub(crate) fn on_behalf_of<T>(&self, request: &tonic::Request<T>) -> Coordination {
+        Coordination { store: self.store.on_behalf_of(caller(request.extensions())), ..self.clone() }
     }
 
     /// Returns a response header with this revision.
@@ -146,7 +146,7 @@ impl Coordination {
 
     /// Deletes the key of a lock, and returns the revision of the store afterwards. Succeeds if it doesn't exist.
     pub(crate) async fn unlock(&self, key: Bytes) -> Result<Revision, Error> {
-        Ok(self.store.txn([], [store::delete(key)], []).await?.revision)
+        Ok(self.store.write(None, store::delete(key)).await?.revision)
     }
 
     /// Joins a queue and waits until its key is the first. Returns `None` if the key is deleted before.

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_mvcc::LeaseId;
+use stentor_proto::etcdserverpb::TxnRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::{EtcdError, KeyRange, Revision};
 use stentor_state::Caller;
@@ -54,7 +55,7 @@ impl Place {
     /// # Cancel safety
     /// If the future is dropped, the caller leaves the queue. A key that is created later is deleted again.
     pub(super) async fn enter(with: &Coordination, queue: &Queue, lease: i64, value: Bytes) -> Result<Place, Error> {
-        let writing = Place::write(with.store.clone(), with.background.clone(), queue.clone(), lease, value);
+        let writing = Place::write(with.clone(), queue.clone(), lease, value);
         // If the handle is dropped, the runtime drops the result of the task, and with it the place.
         match timeout(with.store.time_limit(), with.background.spawn(writing)).await {
             Ok(Ok(Some(written))) => {
@@ -69,8 +70,7 @@ impl Place {
     }
 
     async fn write(
-        store: Store,
-        background: Background,
+        Coordination { store, background, .. }: Coordination,
         queue: Queue,
         lease: i64,
         value: Bytes,
@@ -83,9 +83,11 @@ impl Place {
         let key = OwnKey { store: store.clone(), name: name.clone(), lease, owns_lease, owned_at: None };
         let (created, written) = (Revision::ZERO, Revision::ZERO);
         let mut place = Place { key, created, written, background, is_kept: false };
-        let put = store::put(&name, value, lease);
+        let put = store::put(&name, value, Some(lease));
         let is_new = store::created_at(&name, Revision::ZERO);
-        let outcome = store.txn_within(MAX_DELAY, [is_new], [put.clone()], [store::get(&name), put]).await?;
+        let txn =
+            TxnRequest { compare: vec![is_new], success: vec![put.clone()], failure: vec![store::get(&name), put] };
+        let outcome = store.txn(txn, MAX_DELAY).await?;
         place.written = outcome.revision;
         match outcome.pair {
             None => {
@@ -194,7 +196,7 @@ impl OwnKey {
         }
         if let Some(owned_at) = self.owned_at {
             let is_owned = store::modified_at(&self.name, owned_at);
-            store.txn([is_owned], [store::delete(self.name.clone())], []).await?;
+            store.write(Some(is_owned), store::delete(self.name.clone())).await?;
         }
         Ok(())
     }

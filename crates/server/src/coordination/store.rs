@@ -108,34 +108,18 @@ impl Store {
         self.local.settings.time_limit()
     }
 
-    /// Executes the operations `then` if all conditions hold, and `otherwise` if not.
-    pub(super) async fn txn<const C: usize, const T: usize, const O: usize>(
-        &self,
-        conditions: [Compare; C],
-        then: [Request; T],
-        otherwise: [Request; O],
-    ) -> Result<Outcome, Error> {
-        self.txn_within(self.time_limit(), conditions, then, otherwise).await
+    /// Executes an operation, unless there is a condition that doesn't hold.
+    pub(super) async fn write(&self, condition: Option<Compare>, operation: RequestOp) -> Result<Outcome, Error> {
+        let txn = TxnRequest { compare: Vec::from_iter(condition), success: vec![operation], failure: Vec::new() };
+        self.txn(txn, self.time_limit()).await
     }
 
-    /// Like [`Store::txn`], with another time limit.
-    pub(super) async fn txn_within<const C: usize, const T: usize, const O: usize>(
-        &self,
-        limit: Duration,
-        conditions: [Compare; C],
-        then: [Request; T],
-        otherwise: [Request; O],
-    ) -> Result<Outcome, Error> {
+    /// Executes a transaction within a time limit.
+    pub(super) async fn txn(&self, txn: TxnRequest, limit: Duration) -> Result<Outcome, Error> {
         // The queue of a learner would end with the first read.
         if self.local.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
-        let operation = |request| RequestOp { request: Some(request) };
-        let txn = TxnRequest {
-            compare: conditions.into(),
-            success: then.map(operation).into(),
-            failure: otherwise.map(operation).into(),
-        };
         check::txn(&txn, self.local.settings.max_txn_ops)?;
         self.writes.check_space(Growth::Txn(&txn)).await?;
         let answer = match self.writes.write_within(limit, &self.caller, Op::Txn(txn)).await? {
@@ -294,22 +278,26 @@ pub(super) fn modified_at(key: &Bytes, revision: Revision) -> Compare {
     Compare { key: key.clone(), target: CompareTarget::Mod.into(), target_union, ..Compare::default() }
 }
 
-/// Returns an operation that puts a key with a lease.
-pub(super) fn put(key: &Bytes, value: Bytes, lease: LeaseId) -> Request {
-    Request::RequestPut(PutRequest { key: key.clone(), value, lease: lease.get(), ..PutRequest::default() })
-}
-
-/// Returns an operation that changes the value of a key and keeps its lease.
-pub(super) fn put_value(key: &Bytes, value: Bytes) -> Request {
-    Request::RequestPut(PutRequest { key: key.clone(), value, ignore_lease: true, ..PutRequest::default() })
+/// Returns an operation that puts a key with a lease. Without one, the key keeps its lease.
+pub(super) fn put(key: &Bytes, value: Bytes, lease: Option<LeaseId>) -> RequestOp {
+    let request = PutRequest {
+        key: key.clone(),
+        value,
+        lease: lease.map_or(0, LeaseId::get),
+        ignore_lease: lease.is_none(),
+        ..PutRequest::default()
+    };
+    RequestOp { request: Some(Request::RequestPut(request)) }
 }
 
 /// Returns an operation that reads a key without its value.
-pub(super) fn get(key: &Bytes) -> Request {
-    Request::RequestRange(RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() })
+pub(super) fn get(key: &Bytes) -> RequestOp {
+    let request = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
+    RequestOp { request: Some(Request::RequestRange(request)) }
 }
 
 /// Returns an operation that deletes a key.
-pub(super) fn delete(key: Bytes) -> Request {
-    Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
+pub(super) fn delete(key: Bytes) -> RequestOp {
+    let request = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+    RequestOp { request: Some(Request::RequestDeleteRange(request)) }
 }

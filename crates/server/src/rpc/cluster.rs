@@ -11,23 +11,15 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::storagepb::MemberRecord;
 use stentor_transport::Url;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
-use super::caller;
+use super::{Reply, caller, split};
 
 /// gRPC service `Cluster`.
-#[derive(Clone)]
 pub struct ClusterService {
-    local: Arc<Local>,
-    reads: Arc<Reads>,
-    membership: Arc<Membership>,
-}
-
-impl ClusterService {
-    /// Creates the service.
-    pub fn new(local: Arc<Local>, reads: Arc<Reads>, membership: Arc<Membership>) -> ClusterService {
-        ClusterService { local, reads, membership }
-    }
+    pub(crate) local: Arc<Local>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) membership: Arc<Membership>,
 }
 
 /// Converts a member to the message of the protocol.
@@ -54,47 +46,34 @@ fn check_peer_urls(urls: Vec<String>) -> Result<Vec<String>, EtcdError> {
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
+    async fn member_list(&self, request: Request<MemberListRequest>) -> Reply<MemberListResponse> {
         let view = self.reads.read(Consistency::from_serializable(!request.into_inner().linearizable)).await?;
         let members = all_to_wire(view.members().iter().cloned().collect());
         Ok(Response::new(MemberListResponse { header: Some(self.local.header_without_revision()), members }))
     }
 
-    async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
-        let caller = caller(request.extensions());
-        let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
-        let added = self.membership.add(&caller, check_peer_urls(peer_ur_ls)?, is_learner).await;
-        let (member, members) = added?;
+    async fn member_add(&self, request: Request<MemberAddRequest>) -> Reply<MemberAddResponse> {
+        let (caller, MemberAddRequest { peer_ur_ls, is_learner }) = split(request);
+        let (member, members) = self.membership.add(&caller, check_peer_urls(peer_ur_ls)?, is_learner).await?;
         let header = Some(self.local.header_without_revision());
         Ok(Response::new(MemberAddResponse { header, member: Some(to_wire(member)), members: all_to_wire(members) }))
     }
 
-    async fn member_remove(
-        &self,
-        request: Request<MemberRemoveRequest>,
-    ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let removed = self.membership.remove(&caller(request.extensions()), request.into_inner().id).await;
-        let members = all_to_wire(removed?);
+    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> Reply<MemberRemoveResponse> {
+        let members =
+            all_to_wire(self.membership.remove(&caller(request.extensions()), request.into_inner().id).await?);
         Ok(Response::new(MemberRemoveResponse { header: Some(self.local.header_without_revision()), members }))
     }
 
-    async fn member_update(
-        &self,
-        request: Request<MemberUpdateRequest>,
-    ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let caller = caller(request.extensions());
-        let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let updated = self.membership.update(&caller, id, check_peer_urls(peer_ur_ls)?).await;
-        let members = all_to_wire(updated?);
+    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> Reply<MemberUpdateResponse> {
+        let (caller, MemberUpdateRequest { id, peer_ur_ls }) = split(request);
+        let members = all_to_wire(self.membership.update(&caller, id, check_peer_urls(peer_ur_ls)?).await?);
         Ok(Response::new(MemberUpdateResponse { header: Some(self.local.header_without_revision()), members }))
     }
 
-    async fn member_promote(
-        &self,
-        request: Request<MemberPromoteRequest>,
-    ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let promoted = self.membership.promote(&caller(request.extensions()), request.into_inner().id).await;
-        let members = all_to_wire(promoted?);
+    async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> Reply<MemberPromoteResponse> {
+        let members =
+            all_to_wire(self.membership.promote(&caller(request.extensions()), request.into_inner().id).await?);
         Ok(Response::new(MemberPromoteResponse { header: Some(self.local.header_without_revision()), members }))
     }
 }

@@ -16,13 +16,11 @@ use stentor_proto::{EtcdError, KeyRange, Revision};
 use stentor_state::{Caller, View, auth};
 use tonic::{Request, Response, Status};
 
-use super::caller;
+use super::{Reply, split};
+use crate::pages::Rows;
 
-/// Number of items in a page if the request doesn't specify any.
-const DEFAULT_LIMIT: u32 = 1_000;
-
-/// Maximum number of items in a page.
-const MAX_LIMIT: u32 = 10_000;
+/// Number of items in a page.
+const ROWS: Rows = Rows { default: 1_000, max: 10_000 };
 
 /// Memory that is reserved for a call, in bytes.
 const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
@@ -62,39 +60,39 @@ pub(crate) struct HistoryService {
 
 #[tonic::async_trait]
 impl history_server::History for HistoryService {
-    async fn resolve(&self, request: Request<pb::ResolveRequest>) -> Result<Response<pb::ResolveResponse>, Status> {
+    async fn resolve(&self, request: Request<pb::ResolveRequest>) -> Reply<pb::ResolveResponse> {
         self.answer(request).await
     }
 
-    async fn versions(&self, request: Request<pb::VersionsRequest>) -> Result<Response<pb::VersionsResponse>, Status> {
+    async fn versions(&self, request: Request<pb::VersionsRequest>) -> Reply<pb::VersionsResponse> {
         self.answer(request).await
     }
 
-    async fn range_at(&self, request: Request<pb::RangeAtRequest>) -> Result<Response<pb::RangeAtResponse>, Status> {
+    async fn range_at(&self, request: Request<pb::RangeAtRequest>) -> Reply<pb::RangeAtResponse> {
         self.answer(request).await
     }
 
-    async fn diff(&self, request: Request<pb::DiffRequest>) -> Result<Response<pb::DiffResponse>, Status> {
+    async fn diff(&self, request: Request<pb::DiffRequest>) -> Reply<pb::DiffResponse> {
         self.answer(request).await
     }
 
-    async fn changes(&self, request: Request<pb::ChangesRequest>) -> Result<Response<pb::ChangesResponse>, Status> {
+    async fn changes(&self, request: Request<pb::ChangesRequest>) -> Reply<pb::ChangesResponse> {
         self.answer(request).await
     }
 
-    async fn browse(&self, request: Request<pb::BrowseRequest>) -> Result<Response<pb::BrowseResponse>, Status> {
+    async fn browse(&self, request: Request<pb::BrowseRequest>) -> Reply<pb::BrowseResponse> {
         self.answer(request).await
     }
 
-    async fn search(&self, request: Request<pb::SearchRequest>) -> Result<Response<pb::SearchResponse>, Status> {
+    async fn search(&self, request: Request<pb::SearchRequest>) -> Reply<pb::SearchResponse> {
         self.answer(request).await
     }
 }
 
 impl HistoryService {
     /// Answers a request on a blocking thread, under the same limits as other reads.
-    async fn answer<R: HistoryRequest>(&self, request: Request<R>) -> Result<Response<R::Response>, Status> {
-        let (caller, request) = (caller(request.extensions()), request.into_inner());
+    async fn answer<R: HistoryRequest>(&self, request: Request<R>) -> Reply<R::Response> {
+        let (caller, request) = split(request);
         let keys = request.keys();
         if keys.as_ref().is_some_and(|keys| keys.start().is_empty()) {
             return Err(EtcdError::EmptyKey.into());
@@ -189,7 +187,7 @@ impl HistoryRequest for pb::VersionsRequest {
     fn read(&self, call: &Call<'_>) -> Result<pb::VersionsResponse, Error> {
         let before = Revision::new(self.before_revision).filter(|before| *before > Revision::ZERO);
         let up_to = before.map_or(Revision::MAX, Revision::previous);
-        let page = call.timeline.versions(&self.key, up_to, limit(self.limit))?;
+        let page = call.timeline.versions(&self.key, up_to, ROWS.limit(self.limit))?;
         Ok(pb::VersionsResponse {
             header: call.header,
             versions: versions(&page.items, self.keys_only)?,
@@ -208,7 +206,7 @@ impl HistoryRequest for pb::RangeAtRequest {
 
     fn read(&self, call: &Call<'_>) -> Result<pb::RangeAtResponse, Error> {
         let (revision, at) = call.resolve(self.at)?;
-        let page = call.timeline.range(&range(&self.key, &self.range_end), revision, limit(self.limit))?;
+        let page = call.timeline.range(&range(&self.key, &self.range_end), revision, ROWS.limit(self.limit))?;
         Ok(pb::RangeAtResponse {
             header: call.header,
             at,
@@ -228,7 +226,7 @@ impl HistoryRequest for pb::DiffRequest {
     fn read(&self, call: &Call<'_>) -> Result<pb::DiffResponse, Error> {
         let ((first, from), (second, to)) = (call.resolve(self.from)?, call.resolve(self.to)?);
         let keys = range(&self.key, &self.range_end);
-        let page = call.timeline.diff(&keys, first, second, limit(self.limit))?;
+        let page = call.timeline.diff(&keys, first, second, ROWS.limit(self.limit))?;
         let side = |record: &Option<Record>| record.as_ref().map(|record| version(record, self.keys_only)).transpose();
         let differences = page.items.iter().map(|d| {
             Ok(pb::Difference { before: side(&d.before)?, after: side(&d.after)?, deletion: side(&d.deletion)? })
@@ -251,7 +249,7 @@ impl HistoryRequest for pb::ChangesRequest {
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::ChangesResponse, Error> {
-        let (timeline, keys, limit) = (call.timeline, range(&self.key, &self.range_end), limit(self.limit));
+        let (timeline, keys, limit) = (call.timeline, range(&self.key, &self.range_end), ROWS.limit(self.limit));
         let position =
             |pb::Position { revision, sub }| ChangeId { revision: Revision::new(revision).unwrap_or_default(), sub };
         let after_newest = ChangeId::from(timeline.newest().next());
@@ -286,7 +284,7 @@ impl HistoryRequest for pb::BrowseRequest {
 
     fn read(&self, call: &Call<'_>) -> Result<pb::BrowseResponse, Error> {
         let (revision, at) = call.resolve(self.at)?;
-        let page = call.timeline.browse(&self.prefix, &self.start_key, revision, limit(self.limit))?;
+        let page = call.timeline.browse(&self.prefix, &self.start_key, revision, ROWS.limit(self.limit))?;
         Ok(pb::BrowseResponse {
             header: call.header,
             at,
@@ -298,10 +296,6 @@ impl HistoryRequest for pb::BrowseRequest {
 
 fn range(key: &Bytes, range_end: &Bytes) -> KeyRange {
     KeyRange::from_wire(key.clone(), range_end.clone())
-}
-
-fn limit(requested: u32) -> usize {
-    (if requested == 0 { DEFAULT_LIMIT } else { requested.min(MAX_LIMIT) }) as usize
 }
 
 fn stamp(stamp: Stamp) -> Option<pb::Stamp> {

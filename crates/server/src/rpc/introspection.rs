@@ -6,7 +6,6 @@
 mod answers;
 mod leases;
 mod top;
-mod watchers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,18 +25,16 @@ use stentor_proto::peerpb::{LeaseIds, LeaseTimes, Question, WatchedRanges};
 use stentor_transport::CertificateName;
 use stentor_watch::Hub;
 use tokio::time::timeout;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use self::answers::Answers;
 use super::diagnostics::Diagnostics;
-use super::{caller, history};
+use super::{Reply, history, split};
 use crate::prefixes;
+use crate::watchers::{self, Query};
 
 /// Time that another member has to answer.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
-
-/// Maximum number of key bytes shown per row: keys may be as large as requests, and there may be many rows.
-const KEY_BYTES: usize = 1 << 10;
 
 /// gRPC service `Introspection`.
 pub struct IntrospectionService {
@@ -58,7 +55,7 @@ impl IntrospectionService {
             local: node.local.clone(),
             leases: node.leases.clone(),
             hub,
-            diagnostics: Arc::new(diagnostics),
+            diagnostics,
             surveys: FairThreads::new(1),
         });
         // A strong reference would let the node keep itself alive.
@@ -129,11 +126,11 @@ fn decode<A: Message + Default>(answer: Bytes, member: &mut pb::CoveredMember) -
 
 #[tonic::async_trait]
 impl Introspection for IntrospectionService {
-    async fn watchers(&self, request: Request<WatchersRequest>) -> Result<Response<WatchersResponse>, Status> {
+    async fn watchers(&self, request: Request<WatchersRequest>) -> Reply<WatchersResponse> {
         let request = request.into_inner();
-        let query = watchers::query(&request)?;
+        let query = Query::new(&request)?;
         let about = request.cluster.then_some(About::Watchers(request));
-        let (all, (mut coverage, answers)) = join(self.own.watchers(&query), self.ask_others(about)).await;
+        let (all, (mut coverage, answers)) = join(self.own.watchers(query.clone()), self.ask_others(about)).await;
         let mut all = all?;
         for (index, answer) in answers {
             let member = &mut coverage.members[index];
@@ -141,11 +138,11 @@ impl Introspection for IntrospectionService {
             member.truncated = other.coverage.iter().flat_map(|own| &own.members).any(|own| own.truncated);
             watchers::merge(&mut all, other);
         }
-        watchers::keep_slowest(&mut all, &query, query.limit);
+        query.keep_slowest(&mut all, query.limit);
         Ok(Response::new(WatchersResponse { coverage: Some(coverage), ..all }))
     }
 
-    async fn top(&self, request: Request<pb::TopRequest>) -> Result<Response<pb::TopResponse>, Status> {
+    async fn top(&self, request: Request<pb::TopRequest>) -> Reply<pb::TopResponse> {
         let request = request.into_inner();
         let precision = if request.exact { Precision::Exact } else { Precision::Sampled };
         let (local, prefix) = (self.local.clone(), request.prefix.clone());
@@ -168,10 +165,7 @@ impl Introspection for IntrospectionService {
         }))
     }
 
-    async fn replication(
-        &self,
-        request: Request<pb::ReplicationRequest>,
-    ) -> Result<Response<pb::ReplicationResponse>, Status> {
+    async fn replication(&self, request: Request<pb::ReplicationRequest>) -> Reply<pb::ReplicationResponse> {
         let wants_details = request.into_inner().details;
         let members = self.membership.progress().await.into_iter().map(|member| async move {
             let details = match wants_details && member.is_reachable {
@@ -198,21 +192,16 @@ impl Introspection for IntrospectionService {
         Ok(Response::new(pb::ReplicationResponse { header, members, lineage_id, cluster_version }))
     }
 
-    async fn diagnostics(
-        &self,
-        request: Request<pb::DiagnosticsRequest>,
-    ) -> Result<Response<pb::DiagnosticsResponse>, Status> {
+    async fn diagnostics(&self, request: Request<pb::DiagnosticsRequest>) -> Reply<pb::DiagnosticsResponse> {
         // The certificate of a proxy doesn't identify its caller.
         let is_forwarded = request.metadata().contains_key("grpcgateway-accept");
         let certificate =
             request.extensions().get().filter(|_| !is_forwarded).map(|CertificateName(name)| name.clone());
-        let diagnostics = self.own.diagnostics.clone();
-        let collect = move || diagnostics.collect(certificate);
-        Ok(Response::new(self.own.surveys.run(self.local.environment.workers, collect).await?))
+        Ok(Response::new(self.own.run(|own| own.diagnostics.collect(certificate)).await?))
     }
 
-    async fn leases(&self, request: Request<pb::LeasesRequest>) -> Result<Response<pb::LeasesResponse>, Status> {
-        let (caller, request) = (caller(request.extensions()), request.into_inner());
+    async fn leases(&self, request: Request<pb::LeasesRequest>) -> Reply<pb::LeasesResponse> {
+        let (caller, request) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
         let mut page =
@@ -229,28 +218,11 @@ impl Introspection for IntrospectionService {
         Ok(Response::new(pb::LeasesResponse { header, ..page }))
     }
 
-    async fn queues(&self, request: Request<pb::QueuesRequest>) -> Result<Response<pb::QueuesResponse>, Status> {
-        let (caller, request) = (caller(request.extensions()), request.into_inner());
+    async fn queues(&self, request: Request<pb::QueuesRequest>) -> Reply<pb::QueuesResponse> {
+        let (caller, request) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
         let page = self.reads.admission().run(SMALL_BYTES, move |_| leases::queues(&view, &caller, &request)).await?;
         Ok(Response::new(pb::QueuesResponse { header, ..page.map_err(store_status)? }))
-    }
-}
-
-/// Returns a copy of the key, or of its beginning. A slice would keep the larger buffer that contains the key in
-/// memory.
-fn beginning(key: Bytes) -> Bytes {
-    if key.len() <= KEY_BYTES { key } else { Bytes::copy_from_slice(&key[..KEY_BYTES]) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn long_keys_are_truncated() {
-        assert_eq!(beginning(vec![7; 5_000].into()), [7; KEY_BYTES].as_slice());
-        assert_eq!(beginning("short".into()), "short");
     }
 }

@@ -2,11 +2,9 @@
 
 mod renewals;
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use async_stream::try_stream;
-use futures::Stream;
 use futures::stream::BoxStream;
 use stentor_mvcc::{LeaseId, work};
 use stentor_node::{Consistency, Granted, Leases, Local, Reads, SMALL_BYTES};
@@ -25,23 +23,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::renewals::Renewals;
-use super::caller;
+use super::{Replies, Reply, caller, split};
 
 /// gRPC service `Lease`.
 #[derive(Clone)]
 pub struct LeaseService {
-    local: Arc<Local>,
-    reads: Arc<Reads>,
-    leases: Arc<Leases>,
-    stop: CancellationToken,
+    pub(crate) local: Arc<Local>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) leases: Arc<Leases>,
+    /// Ends the streams.
+    pub(crate) stop: CancellationToken,
 }
 
 impl LeaseService {
-    /// Creates the service, which ends its streams at `stop`.
-    pub fn new(local: Arc<Local>, reads: Arc<Reads>, leases: Arc<Leases>, stop: CancellationToken) -> LeaseService {
-        LeaseService { local, reads, leases, stop }
-    }
-
     /// Returns the ids of the leases to renew, and fails at the first one that the caller may not renew.
     fn permitted(
         &self,
@@ -63,29 +57,25 @@ impl LeaseService {
 
 #[tonic::async_trait]
 impl Lease for LeaseService {
-    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
-        let caller = caller(request.extensions());
-        let LeaseGrantRequest { id, ttl } = request.into_inner();
+    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Reply<LeaseGrantResponse> {
+        let (caller, LeaseGrantRequest { id, ttl }) = split(request);
         let Granted { id, ttl_seconds, revision } = self.leases.grant(&caller, id, ttl).await?;
         let header = Some(self.local.header(revision));
         Ok(Response::new(LeaseGrantResponse { header, id: id.get(), ttl: ttl_seconds, error: String::new() }))
     }
 
-    async fn lease_revoke(
-        &self,
-        request: Request<LeaseRevokeRequest>,
-    ) -> Result<Response<LeaseRevokeResponse>, Status> {
+    async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> Reply<LeaseRevokeResponse> {
         let caller = caller(request.extensions());
         let revision = self.leases.revoke(&caller, request.into_inner().id).await?;
         Ok(Response::new(LeaseRevokeResponse { header: Some(self.local.header(revision)) }))
     }
 
-    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
+    type LeaseKeepAliveStream = Replies<LeaseKeepAliveResponse>;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+    ) -> Reply<Self::LeaseKeepAliveStream> {
         let caller = caller(request.extensions());
         let charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_request();
         let mut renewals = Renewals::new(self.permitted(caller, request.into_inner()), charge);
@@ -104,12 +94,8 @@ impl Lease for LeaseService {
         Ok(Response::new(Box::pin(answers)))
     }
 
-    async fn lease_time_to_live(
-        &self,
-        request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let caller = caller(request.extensions());
-        let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+    async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> Reply<LeaseTimeToLiveResponse> {
+        let (caller, LeaseTimeToLiveRequest { id, keys }) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         if keys {
             view.authorize(&caller, &Access::ShowLease(id))?;
@@ -142,10 +128,7 @@ impl Lease for LeaseService {
         Ok(Response::new(response))
     }
 
-    async fn lease_leases(
-        &self,
-        request: Request<LeaseLeasesRequest>,
-    ) -> Result<Response<LeaseLeasesResponse>, Status> {
+    async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> Reply<LeaseLeasesResponse> {
         let caller = caller(request.extensions());
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));

@@ -1,12 +1,10 @@
 //! Maintenance service: status, hashes, alarms, snapshots and defragmentation.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_stream::try_stream;
 use bytes::Bytes;
-use futures::Stream;
 use stentor_node::{Consistency, Leadership, Local, Maintenance, Reads, Writes, store_status};
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -24,35 +22,20 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
-use super::caller;
 use super::relay::Relaying;
+use super::{Replies, Reply, split};
 use crate::version;
 
 /// gRPC service `Maintenance`.
-#[derive(Clone)]
 pub struct MaintenanceService {
-    local: Arc<Local>,
-    reads: Arc<Reads>,
-    writes: Arc<Writes>,
-    leadership: Arc<Leadership>,
-    maintenance: Arc<Maintenance>,
-    snapshot_sent_unix_ms: Arc<AtomicU64>,
-    relay: Arc<Relaying>,
-}
-
-impl MaintenanceService {
-    /// Creates the service. It stores in `snapshot_sent_unix_ms` when it has last sent a whole snapshot.
-    pub(crate) fn new(
-        local: Arc<Local>,
-        reads: Arc<Reads>,
-        writes: Arc<Writes>,
-        leadership: Arc<Leadership>,
-        maintenance: Arc<Maintenance>,
-        snapshot_sent_unix_ms: Arc<AtomicU64>,
-        relay: Arc<Relaying>,
-    ) -> MaintenanceService {
-        MaintenanceService { local, reads, writes, leadership, maintenance, snapshot_sent_unix_ms, relay }
-    }
+    pub(crate) local: Arc<Local>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) maintenance: Arc<Maintenance>,
+    /// Time at which a whole snapshot was last sent.
+    pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
+    pub(crate) relay: Arc<Relaying>,
 }
 
 /// Size of the messages in which a snapshot is sent, as in etcd. Each relay on the way buffers some for a stalled client.
@@ -73,9 +56,8 @@ fn alarm_text(alarm: &AlarmMember) -> String {
 
 #[tonic::async_trait]
 impl maintenance_server::Maintenance for MaintenanceService {
-    async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
-        let caller = caller(request.extensions());
-        let request = request.into_inner();
+    async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
+        let (caller, request) = split(request);
         let (alarms, revision) = if request.action() == AlarmAction::Get {
             let view = self.reads.read(Consistency::Linearizable).await?;
             (view.alarms(&request), view.revision())
@@ -87,7 +69,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
         Ok(Response::new(AlarmResponse { header: Some(self.local.header(revision)), alarms }))
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn status(&self, _: Request<StatusRequest>) -> Reply<StatusResponse> {
         let view = self.local.view();
         // Bytes that count towards the quota. All of them are in use, since defragmentation would free none. Never 0,
         // because etcdctl divides by it.
@@ -118,12 +100,12 @@ impl maintenance_server::Maintenance for MaintenanceService {
         }))
     }
 
-    async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+    async fn hash(&self, _: Request<HashRequest>) -> Reply<HashResponse> {
         let (revision, hash) = self.maintenance.hash_engine().await.map_err(store_status)?;
         Ok(Response::new(HashResponse { header: Some(self.local.header(revision)), hash }))
     }
 
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Reply<HashKvResponse> {
         let hash = self.maintenance.hash_kv(request.into_inner().revision).await.map_err(store_status)?;
         Ok(Response::new(HashKvResponse {
             // This is the hashed revision rather than a newer one, since clients compare members by it.
@@ -134,9 +116,9 @@ impl maintenance_server::Maintenance for MaintenanceService {
         }))
     }
 
-    type SnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
+    type SnapshotStream = Replies<SnapshotResponse>;
 
-    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
         let mut charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_response();
         let mut snapshot = self.maintenance.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
         info!(estimated_bytes = snapshot.remaining_bytes(), "sending a snapshot");
@@ -177,18 +159,18 @@ impl maintenance_server::Maintenance for MaintenanceService {
         Ok(Response::new(Box::pin(chunks)))
     }
 
-    async fn defragment(&self, _: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
+    async fn defragment(&self, _: Request<DefragmentRequest>) -> Reply<DefragmentResponse> {
         self.maintenance.defragment().await.map_err(store_status)?;
         Ok(Response::new(DefragmentResponse::default()))
     }
 
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Reply<MoveLeaderResponse> {
         self.leadership.move_leader(request.into_inner().target_id).await?;
         Ok(Response::new(MoveLeaderResponse { header: Some(self.local.header_without_revision()) }))
     }
 
     /// Refuses every version: no earlier release can read the data of this one.
-    async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
+    async fn downgrade(&self, request: Request<DowngradeRequest>) -> Reply<DowngradeResponse> {
         let request = request.into_inner();
         if request.action() == DowngradeAction::Cancel {
             let header = Some(self.local.current_header());

@@ -13,6 +13,8 @@ mod maintenance;
 pub(crate) mod relay;
 
 use stentor_dataplane::caller;
+use stentor_state::Caller;
+use tonic::{Request, Response, Status};
 
 pub use auth::AuthService;
 pub use cluster::ClusterService;
@@ -21,3 +23,14 @@ pub use introspection::IntrospectionService;
 pub use lease::LeaseService;
 pub use lock::LockService;
 pub use maintenance::MaintenanceService;
+
+/// Result of a call.
+type Reply<T> = Result<Response<T>, Status>;
+
+/// Responses of a streaming call.
+type Replies<T> = futures::stream::BoxStream<'static, Result<T, Status>>;
+
+/// Splits a request into its caller and its message.
+fn split<T>(request: Request<T>) -> (Caller, T) {
+    (caller(request.extensions()), request.into_inner())
+}

@@ -4,17 +4,16 @@
 //! watchers.
 
 mod lag;
+mod rows;
 mod sampler;
 mod slow;
 mod streams;
 mod survey;
 #[cfg(test)]
 mod tests;
-mod top;
 
 pub use lag::Lag;
 pub use sampler::Sampler;
 pub use stentor_dataplane::StreamLabel;
-pub use stentor_watch::{StreamReport, WatcherReport, WatcherState};
 pub use streams::{OpenStream, Streams};
-pub use survey::{Order, Query, States, StreamRow, Survey, Totals, WatcherRow, survey};
+pub use survey::{Query, merge, survey};

@@ -1,249 +1,191 @@
-//! Finds the slowest watchers, of which there may be any number.
+//! Finds the slowest watchers, of which there may be any number, and merges the surveys of several members.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
+use stentor_proto::introspectionpb::watchers_request::Order;
+use stentor_proto::introspectionpb::{Totals, WatcherState, WatchersRequest, WatchersResponse};
 use stentor_proto::{KeyRange, Revision};
+use stentor_watch::{StreamReport, WatcherReport};
+use tonic::Status;
 
 use super::lag::{Lag, Now};
-use super::streams::{OpenStream, Streams};
-use super::top::Top;
-use stentor_watch::{StreamReport, WatcherReport, WatcherState};
+use super::rows;
+use super::streams::{OpenStream as _, Streams};
+use crate::pages::Rows;
 
-/// Parameters of a survey.
+/// Number of watchers or streams in a response.
+const ROWS: Rows = Rows { default: 100, max: 10_000 };
+
+const STATES: [WatcherState; 3] = [WatcherState::Synced, WatcherState::Unsynced, WatcherState::Blocked];
+
+/// A validated request for a survey.
 #[derive(Clone, Debug)]
 pub struct Query {
     /// Selects watchers with a range that intersects this one; `None` for all.
-    pub keys: Option<KeyRange>,
+    keys: Option<KeyRange>,
     /// Selects watchers in one of these states.
-    pub states: States,
+    states: BTreeSet<WatcherState>,
+    order: Order,
     /// Maximum number of rows.
     pub limit: usize,
-    /// Sort order.
-    pub order: Order,
     /// Returns streams instead of watchers. Watchers are then visited only if the filters require it.
     pub streams_only: bool,
 }
 
-/// Sort order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// Sorts by the number of revisions, then by time.
-    Revisions,
-    /// Sorts by time, then by the number of revisions.
-    Time,
-}
+impl Query {
+    /// Fails if the request names an unknown state.
+    pub fn new(request: &WatchersRequest) -> Result<Query, Status> {
+        let known = |&state: &i32| {
+            let found = STATES.into_iter().find(|known| *known as i32 == state);
+            found.ok_or_else(|| Status::invalid_argument(format!("unknown watcher state {state}")))
+        };
+        let states: BTreeSet<_> = request.states.iter().map(known).collect::<Result<_, _>>()?;
+        Ok(Query {
+            keys: (!request.key_prefix.is_empty()).then(|| KeyRange::prefix(request.key_prefix.clone())),
+            states: if states.is_empty() { STATES.into() } else { states },
+            order: request.order(),
+            limit: ROWS.limit(request.limit),
+            streams_only: request.streams_only,
+        })
+    }
 
-/// Set of watcher states.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct States {
-    /// Includes [`WatcherState::Synced`].
-    pub synced: bool,
-    /// Includes [`WatcherState::Unsynced`].
-    pub unsynced: bool,
-    /// Includes [`WatcherState::Victim`].
-    pub victims: bool,
-}
+    fn admits(&self, watcher: &WatcherReport) -> bool {
+        self.states.contains(&rows::state(watcher.state))
+            && self.keys.as_ref().is_none_or(|keys| watcher.range.overlaps(keys))
+    }
 
-impl States {
-    /// Includes all states.
-    pub const ALL: States = States { synced: true, unsynced: true, victims: true };
+    /// Returns the number of a stream's watchers in the selected states.
+    fn count(&self, stream: &StreamReport) -> u64 {
+        let counts = STATES.iter().zip([stream.synced, stream.unsynced, stream.victims]);
+        counts.filter(|(state, _)| self.states.contains(state)).map(|(_, count)| count).sum()
+    }
 
-    fn admit(self, state: WatcherState) -> bool {
-        match state {
-            WatcherState::Synced => self.synced,
-            WatcherState::Unsynced => self.unsynced,
-            WatcherState::Victim => self.victims,
+    /// Returns a sort key that puts the largest lag first.
+    fn rank(&self, Lag { revisions, ms }: Lag) -> Reverse<(u64, u64)> {
+        match self.order {
+            Order::LagRevisions => Reverse((revisions, ms)),
+            Order::LagTime => Reverse((ms, revisions)),
         }
     }
 
-    /// Returns the number of a stream's watchers in these states.
-    fn count(self, report: &StreamReport) -> u64 {
-        let some = |chosen: bool, count: u64| if chosen { count } else { 0 };
-        some(self.synced, report.synced) + some(self.unsynced, report.unsynced) + some(self.victims, report.victims)
+    /// Sorts the rows, and keeps the first `limit` ones.
+    pub fn keep_slowest(&self, response: &mut WatchersResponse, limit: usize) {
+        let rank = |revisions, ms| self.rank(Lag { revisions, ms });
+        if self.streams_only {
+            response.streams.sort_by_cached_key(|stream| rank(stream.lag_revisions, stream.lag_ms));
+            response.streams.truncate(limit);
+        } else {
+            response.watchers.sort_by_cached_key(|watcher| rank(watcher.lag_revisions, watcher.lag_ms));
+            response.watchers.truncate(limit);
+            let listed: BTreeSet<_> = response.watchers.iter().map(|row| (row.member_id, row.stream_id)).collect();
+            response.streams.retain(|stream| listed.contains(&(stream.member_id, stream.id)));
+        }
     }
 }
 
-/// Result of a survey.
-#[derive(Clone, Debug)]
-pub struct Survey {
-    /// Revision from which lags are computed.
-    pub revision: Revision,
-    /// Totals of all watchers.
-    pub totals: Totals,
-    /// Watchers with the largest lag first.
-    pub watchers: Vec<WatcherRow>,
-    /// Streams of these watchers, by id. If streams were requested, the ones with the largest lag first.
-    pub streams: Vec<StreamRow>,
-}
-
-/// Totals, regardless of the filters.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
-    /// Number of open streams.
-    pub streams: u64,
-    /// Number of watchers that have received all events.
-    pub synced: u64,
-    /// Number of watchers that are reading events they missed.
-    pub unsynced: u64,
-    /// Number of watchers with pending events that their stream does not accept.
-    pub victims: u64,
-    /// Number of watchers that match the filters.
-    pub matching: u64,
-    /// Maximum number of revisions and maximum time, which may belong to different watchers.
-    pub slowest: Lag,
-    /// Memory that holds commits and history for watchers, in bytes.
-    pub held_bytes: u64,
-    /// Compacted revision of the store.
-    pub compacted: Option<Revision>,
-}
-
-/// A row that describes a watcher.
-#[derive(Clone, Debug)]
-pub struct WatcherRow {
-    /// Id of its stream.
-    pub stream_id: u64,
-    /// State of the watcher, as reported by its stream.
-    pub report: WatcherReport,
-    /// Lag of the watcher.
-    pub lag: Lag,
-}
-
-/// A row that describes a stream.
-#[derive(Clone, Debug)]
-pub struct StreamRow {
-    /// Totals of the stream.
-    pub report: StreamReport,
-    /// Lag of the slowest watcher.
-    pub lag: Lag,
-    /// Number of its watchers that match the filters, if counted.
-    pub matching: u64,
-}
-
-/// Sort key of a row, with the lag first. For equal lags, the lower stream id and watcher id rank higher.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    lag: (u64, u64),
-    stream_id: Reverse<u64>,
-    watcher_id: Reverse<i64>,
-}
-
-impl Order {
-    fn rank(self, lag: Lag, stream_id: u64, watcher_id: i64) -> Rank {
-        let lag = match self {
-            Order::Revisions => (lag.revisions, lag.ms),
-            Order::Time => (lag.ms, lag.revisions),
-        };
-        Rank { lag, stream_id: Reverse(stream_id), watcher_id: Reverse(watcher_id) }
-    }
-
-    /// Returns an upper bound for the ranks of a stream's watchers, based on the totals of the stream.
-    fn highest(self, lag: Lag, stream_id: u64) -> Rank {
-        self.rank(lag, stream_id, i64::MIN)
-    }
-}
-
-/// A stream with its totals.
-struct SampledStream<S> {
-    stream: S,
-    report: StreamReport,
-    lag: Lag,
-}
-
-/// Visits the streams, slowest first. Streams that can't contribute a row are skipped, except if a key range is given:
-/// then every watcher is visited once. Holds at most `limit` rows at a time.
-pub fn survey<S: Streams>(streams: &S, query: &Query, now_unix_ms: u64) -> Survey {
+/// Returns the slowest watchers or streams of this member, and the revision from which their lags are computed.
+///
+/// Streams that can't contribute a row are skipped, except if a key range is given: then every watcher is visited
+/// once. Holds no more watchers at a time than it returns.
+pub fn survey(streams: &impl Streams, query: &Query, now_unix_ms: u64, member_id: u64) -> (WatchersResponse, Revision) {
     let tip = streams.tip();
     let now = Now::at(tip, now_unix_ms);
-    let sample = |stream: S::Stream| {
-        let report = stream.report();
-        let lag = now.of_stream(&report);
-        SampledStream { stream, report, lag }
+    let mut response = WatchersResponse { now_unix_ms, ..WatchersResponse::default() };
+    let totals = response.totals.insert(Totals {
+        held_bytes: streams.held_bytes(),
+        compact_revision: tip.compacted.map_or(-1, Revision::get),
+        ..Totals::default()
+    });
+    let has_filter = query.keys.is_some() || query.states.len() < STATES.len();
+    let mut sampled: Vec<_> = streams.streams().into_iter().map(|stream| (stream.report(), stream)).collect();
+    // The slowest streams come first, so that their watchers rule out those of most others.
+    sampled.sort_by_key(|(report, _)| (query.rank(now.of_stream(report)), report.id));
+
+    // Watchers by rank, stream id and watcher id.
+    let mut slowest = BTreeMap::new();
+    let would_list = |slowest: &BTreeMap<_, _>, place| {
+        !query.streams_only && (slowest.len() < query.limit || slowest.keys().next_back() > Some(&place))
     };
-    let mut sampled: Vec<_> = streams.streams().into_iter().map(sample).collect();
-    sampled.sort_by_key(|one| Reverse(query.order.highest(one.lag, one.report.id)));
-    let mut totals = Totals { held_bytes: streams.held_bytes(), compacted: tip.compacted, ..Totals::default() };
-    sampled.iter().for_each(|one| totals.add(&one.report, one.lag));
-    let (watchers, rows) = if query.streams_only {
-        (Vec::new(), stream_rows(&sampled, query))
-    } else {
-        watcher_rows(&sampled, query, now)
-    };
-    totals.matching = rows.matching;
-    Survey { revision: tip.revision, totals, watchers, streams: rows.streams }
-}
-
-impl Totals {
-    fn add(&mut self, report: &StreamReport, lag: Lag) {
-        self.streams += 1;
-        self.synced += report.synced;
-        self.unsynced += report.unsynced;
-        self.victims += report.victims;
-        self.slowest = self.slowest.max(lag);
-    }
-}
-
-impl Query {
-    fn admits(&self, report: &WatcherReport) -> bool {
-        self.states.admit(report.state) && self.keys.as_ref().is_none_or(|keys| report.range.overlaps(keys))
-    }
-
-    fn filters(&self) -> bool {
-        self.keys.is_some() || self.states != States::ALL
-    }
-}
-
-/// Rows for streams, and the number of watchers counted in the process.
-struct Rows {
-    matching: u64,
-    streams: Vec<StreamRow>,
-}
-
-fn stream_rows<S: OpenStream>(sampled: &[SampledStream<S>], query: &Query) -> Rows {
-    let mut rows = Rows { matching: 0, streams: Vec::new() };
-    for one in sampled {
-        let mut matching = query.states.count(&one.report);
-        if matching > 0 && query.keys.is_some() {
-            matching = 0;
-            one.stream.watchers(&mut |report| matching += u64::from(query.admits(&report)));
-        }
-        rows.matching += matching;
-        if rows.streams.len() < query.limit && (matching > 0 || !query.filters()) {
-            rows.streams.push(StreamRow { report: one.report.clone(), lag: one.lag, matching });
-        }
-    }
-    rows
-}
-
-fn watcher_rows<S: OpenStream>(sampled: &[SampledStream<S>], query: &Query, now: Now) -> (Vec<WatcherRow>, Rows) {
-    let mut rows = Rows { matching: 0, streams: Vec::new() };
-    let mut top = Top::new(query.limit);
-    for one in sampled {
-        let in_states = query.states.count(&one.report);
-        if in_states == 0 {
-            continue;
-        }
-        let stream_id = one.report.id;
-        if query.keys.is_none() {
-            rows.matching += in_states;
-            if !top.wants(&query.order.highest(one.lag, stream_id)) {
-                continue;
+    for (report, stream) in &sampled {
+        let lag = now.of_stream(report);
+        let mut matching = query.count(report);
+        if matching > 0 && (query.keys.is_some() || would_list(&slowest, (query.rank(lag), report.id, i64::MIN))) {
+            let mut admitted = 0;
+            stream.watchers(&mut |watcher| {
+                if !query.admits(&watcher) {
+                    return;
+                }
+                admitted += 1;
+                let place = (query.rank(now.of_watcher(&watcher)), report.id, watcher.id);
+                if would_list(&slowest, place) {
+                    if slowest.len() == query.limit {
+                        slowest.pop_last();
+                    }
+                    slowest.insert(place, watcher);
+                }
+            });
+            if query.keys.is_some() {
+                matching = admitted;
             }
         }
-        one.stream.watchers(&mut |report| {
-            if !query.admits(&report) {
-                return;
-            }
-            rows.matching += u64::from(query.keys.is_some());
-            let lag = now.of_watcher(&report);
-            top.offer(query.order.rank(lag, stream_id, report.id), WatcherRow { stream_id, report, lag });
-        });
+        if query.streams_only && response.streams.len() < query.limit && (matching > 0 || !has_filter) {
+            response.streams.push(rows::stream(report, lag, matching, member_id));
+        }
+        totals.streams += 1;
+        totals.synced += report.synced;
+        totals.unsynced += report.unsynced;
+        totals.blocked += report.victims;
+        totals.matching += matching;
+        totals.slowest_lag_revisions = totals.slowest_lag_revisions.max(lag.revisions);
+        totals.slowest_lag_ms = totals.slowest_lag_ms.max(lag.ms);
     }
-    let watchers = top.into_sorted();
-    let mut wanted: Vec<u64> = watchers.iter().map(|row| row.stream_id).collect();
-    wanted.sort_unstable();
-    wanted.dedup();
-    let of_watchers = sampled.iter().filter(|one| wanted.binary_search(&one.report.id).is_ok());
-    rows.streams.extend(of_watchers.map(|one| StreamRow { report: one.report.clone(), lag: one.lag, matching: 0 }));
-    rows.streams.sort_unstable_by_key(|row| row.report.id);
-    (watchers, rows)
+
+    let mut listed = BTreeSet::new();
+    for ((_, stream_id, _), watcher) in slowest {
+        response.watchers.push(rows::watcher(&watcher, now.of_watcher(&watcher), stream_id, member_id));
+        listed.insert(stream_id);
+    }
+    sampled.retain(|(report, _)| listed.contains(&report.id));
+    sampled.sort_by_key(|(report, _)| report.id);
+    response
+        .streams
+        .extend(sampled.iter().map(|(report, _)| rows::stream(report, now.of_stream(report), 0, member_id)));
+    (response, tip.revision)
+}
+
+/// Adds the totals and the rows of another member. Call [`Query::keep_slowest`] afterwards.
+pub fn merge(all: &mut WatchersResponse, other: WatchersResponse) {
+    let (totals, more) = (all.totals.get_or_insert_default(), other.totals.unwrap_or_default());
+    totals.streams += more.streams;
+    totals.synced += more.synced;
+    totals.unsynced += more.unsynced;
+    totals.blocked += more.blocked;
+    totals.matching += more.matching;
+    totals.held_bytes += more.held_bytes;
+    totals.slowest_lag_revisions = totals.slowest_lag_revisions.max(more.slowest_lag_revisions);
+    totals.slowest_lag_ms = totals.slowest_lag_ms.max(more.slowest_lag_ms);
+    all.watchers.extend(other.watchers);
+    all.streams.extend(other.streams);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn survey_requests_are_validated() {
+        let rows = |limit| Query::new(&WatchersRequest { limit, ..Default::default() }).unwrap().limit;
+        assert_eq!([rows(0), rows(7), rows(u32::MAX)], [100, 7, 10_000]);
+        let asked =
+            Query::new(&WatchersRequest { states: vec![3], key_prefix: "a".into(), ..Default::default() }).unwrap();
+        assert_eq!(asked.states, [WatcherState::Blocked].into());
+        assert_eq!(asked.keys, Some(KeyRange::prefix("a")));
+        let all = Query::new(&WatchersRequest::default()).unwrap();
+        assert_eq!((all.states, all.keys), (STATES.into(), None));
+        for unknown in [0, 9] {
+            let refused = Query::new(&WatchersRequest { states: vec![unknown], ..Default::default() }).unwrap_err();
+            assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+        }
+    }
 }

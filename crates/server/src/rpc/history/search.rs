@@ -6,7 +6,7 @@ use stentor_proto::authpb::permission::Type;
 use stentor_proto::{EtcdError, KeyRange, RangeEnd, historypb as pb};
 use stentor_state::{Caller, View, auth};
 
-use super::{Call, HistoryRequest, limit, range, version};
+use super::{Call, HistoryRequest, ROWS, range, version};
 
 /// Number of bytes of an excerpt on each side of the text.
 const CONTEXT_BYTES: usize = 40;
@@ -29,7 +29,7 @@ impl HistoryRequest for pb::SearchRequest {
         }
         let (revision, at) = call.resolve(self.at)?;
         let search = Search { text: &self.text, in_values: self.in_values, match_case: self.match_case };
-        let Searched { page, keys } = call.timeline.search(&ranges, revision, search, limit(self.limit))?;
+        let Searched { page, keys } = call.timeline.search(&ranges, revision, search, ROWS.limit(self.limit))?;
         let rest = page.next.clone().map(KeyRange::from_key);
         let remaining = ranges.iter().filter_map(|range| intersection(range, rest.as_ref()?));
         Ok(pb::SearchResponse {
@@ -48,8 +48,10 @@ fn to_wire(found: &Match, text_bytes: usize) -> Result<pb::Match, Error> {
     let value = stentor_history::pair(&found.record)?.value;
     let around = |at: usize| at.saturating_sub(CONTEXT_BYTES)..value.len().min(at + text_bytes + CONTEXT_BYTES);
     let excerpt = found.in_value.map_or(0..0, around);
+    // The excerpt stands for the value.
+    let keys_only = true;
     Ok(pb::Match {
-        version: Some(version(&found.record, true)?),
+        version: Some(version(&found.record, keys_only)?),
         in_key: found.in_key,
         excerpt_offset: excerpt.start as u64,
         excerpt: value.slice(excerpt),

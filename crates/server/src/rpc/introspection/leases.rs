@@ -13,13 +13,10 @@ use stentor_proto::mvccpb::KeyValue;
 use stentor_state::auth::Request as Access;
 use stentor_state::{Caller, View};
 
-use super::beginning;
+use crate::pages::{Rows, beginning};
 
-/// Number of leases or queues in a page if the request doesn't specify any.
-const DEFAULT_LIMIT: u32 = 100;
-
-/// Maximum number of leases or queues in a page.
-const MAX_LIMIT: u32 = 1_000;
+/// Number of leases or queues in a page.
+const ROWS: Rows = Rows { default: 100, max: 1_000 };
 
 /// Number of keys that are shown of a lease or a queue.
 const SHOWN_KEYS: usize = 10;
@@ -27,13 +24,9 @@ const SHOWN_KEYS: usize = 10;
 /// [Work](work) for its queues after which a page ends.
 const PAGE_WORK: u64 = 50_000_000;
 
-fn limit(requested: u32) -> usize {
-    (if requested == 0 { DEFAULT_LIMIT } else { requested.min(MAX_LIMIT) }) as usize
-}
-
 /// Returns a page of leases, without their remaining times. Blocks.
 pub(super) fn leases(view: &View, caller: &Caller, request: &LeasesRequest) -> LeasesResponse {
-    let (attachments, prefix, limit) = (view.attachments(), &request.key_prefix, limit(request.limit));
+    let (attachments, prefix, limit) = (view.attachments(), &request.key_prefix, ROWS.limit(request.limit));
     let restricted = view.authorize(caller, &Access::Administration).is_err();
     let mut page = LeasesResponse { restricted, ..LeasesResponse::default() };
     let mut lowest = BTreeMap::new();
@@ -71,7 +64,7 @@ pub(super) fn leases(view: &View, caller: &Caller, request: &LeasesRequest) -> L
 
 /// Returns a page of locks and elections. Blocks.
 pub(super) fn queues(view: &View, caller: &Caller, request: &QueuesRequest) -> Result<QueuesResponse, Error> {
-    let (restricted, limit) = (view.authorize(caller, &Access::Administration).is_err(), limit(request.limit));
+    let (restricted, limit) = (view.authorize(caller, &Access::Administration).is_err(), ROWS.limit(request.limit));
     let mut names = BTreeSet::new();
     for (key, lease) in view.attachments().iter() {
         work::add(work::LOOKUP);

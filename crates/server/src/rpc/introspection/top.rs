@@ -6,19 +6,16 @@ use stentor_history::{Breakdown, Usage};
 use stentor_proto::introspectionpb::top_request::Order;
 use stentor_proto::introspectionpb::{PrefixUsage, TopRequest, TopResponse};
 
-use super::beginning;
+use crate::pages::{Rows, beginning};
 
-/// Number of prefixes if the request doesn't specify any.
-const DEFAULT_PREFIXES: u32 = 20;
-
-/// Maximum number of prefixes.
-const MAX_PREFIXES: u32 = 1_000;
+/// Number of prefixes in a response.
+const ROWS: Rows = Rows { default: 20, max: 1_000 };
 
 /// Returns the requested rows, the total, and the sum of what is left out.
 pub(super) fn response(request: &TopRequest, breakdown: Breakdown, are_members_missing: bool) -> TopResponse {
     let Breakdown { total, mut rows, mut others, unexplained_bytes } = breakdown;
     rows.sort_by_cached_key(|row| Reverse((sort_key(row, request.order()), row.stored_bytes.value)));
-    let limit = if request.limit == 0 { DEFAULT_PREFIXES } else { request.limit.min(MAX_PREFIXES) } as usize;
+    let limit = ROWS.limit(request.limit);
     for row in rows.drain(limit.min(rows.len())..) {
         others += &row;
     }
