@@ -11,6 +11,12 @@ use crate::config::Config;
 use crate::member::{Member, MemberError, Origin};
 use crate::metrics::Metrics;
 
+/// Maximum time for client calls to finish during a shutdown.
+const CLIENTS_STOP_TIME: Duration = Duration::from_millis(800);
+
+/// Maximum time for the calls of other members to finish during a shutdown.
+const MEMBERS_STOP_TIME: Duration = Duration::from_millis(200);
+
 /// A running member. Dropping it stops the member and aborts its connections.
 ///
 /// A [`Server`](crate::Server) adds sockets and decides when it stops. Tests and the simulation do that themselves.
@@ -80,22 +86,25 @@ impl Instance {
 
     /// Stops serving clients, and then stops the member. Returns whether all running calls were completed.
     pub async fn stop(self) -> bool {
-        self.member.set_serving(false).await;
-        let is_complete = self.member.stop(self.clients, self.peers).await;
+        self.member.set_stopping().await;
+        // Clients are stopped first, since their calls may need answers from other members.
+        let answered = self.clients.shutdown(CLIENTS_STOP_TIME).await;
+        let ended = self.peers.shutdown(MEMBERS_STOP_TIME).await;
+        self.member.running.ended().await;
         drop(self.audit_log);
-        is_complete
+        answered && ended
     }
 
     /// Stops the member and both servers at once, and gives running calls this much time to finish.
     pub async fn stop_within(self, limit: Duration) {
         self.stop.cancel();
         tokio::join!(self.clients.shutdown(limit), self.peers.shutdown(limit));
-        self.member.ended().await;
+        self.member.running.ended().await;
     }
 
     /// Aborts all connections without telling clients, and waits until the member has ended.
     pub async fn abort(self) {
         drop((self.clients, self.peers));
-        self.member.ended().await;
+        self.member.running.ended().await;
     }
 }

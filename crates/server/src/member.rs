@@ -9,7 +9,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::{any, get};
-use futures::FutureExt;
+use futures::future::{BoxFuture, FutureExt};
 use stentor_dataplane::{WatchService, interceptor, wake_streams};
 use stentor_gateway::SchemaError;
 use stentor_node::journal::Attached;
@@ -20,7 +20,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_relay::Promoter;
 use stentor_relay::requests::Requests;
-use stentor_transport::{App, BrowserRules, ClientId, Interceptor, LocalGrpc, Server};
+use stentor_transport::{App, BrowserRules, ClientId, Interceptor, LocalGrpc};
 use stentor_watch::Hub;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -37,12 +37,6 @@ use crate::rpc::relay::Relaying;
 use crate::snapshots::Scheduler;
 use crate::watchers::Sampler;
 use crate::{prefixes, services};
-
-/// Maximum time for client calls to finish during a shutdown.
-const CLIENTS_STOP_TIME: Duration = Duration::from_millis(800);
-
-/// Maximum time for the calls of other members to finish during a shutdown.
-const MEMBERS_STOP_TIME: Duration = Duration::from_millis(200);
 
 /// Time without writes after which /livez fails, so that a supervisor restarts the member.
 const UNABLE_TO_WRITE_TIME: Duration = Duration::from_secs(60);
@@ -109,7 +103,7 @@ pub struct Member {
     interceptor: Interceptor,
     probe: Arc<MemberProbe>,
     health: HealthReporter,
-    running: Running,
+    pub(crate) running: Running,
     metrics: Metrics,
     client_rules: BrowserRules,
     metrics_rules: BrowserRules,
@@ -156,21 +150,21 @@ impl Member {
         let sampler =
             Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.local.environment.clone());
         let workers = node.local.environment.workers;
-        let waking = wake_streams(hub.clone(), stop.clone());
-        running.also(Workers::Tasks.spawn("waking", waking).map_err(StartError::Thread)?);
+        let mut spawn = |workers: Workers, name, work: BoxFuture<'static, ()>| {
+            workers.spawn(name, work).map(|worker| running.also(worker)).map_err(StartError::Thread)
+        };
+        spawn(Workers::Tasks, "waking", wake_streams(hub.clone(), stop.clone()).boxed())?;
         let checking = track_permissions(node.accounts.permission_changes(), hub.clone());
-        let checking = stop.clone().run_until_cancelled_owned(checking).map(|_| ());
-        running.also(Workers::Tasks.spawn("permissions", checking).map_err(StartError::Thread)?);
-        running.also(workers.spawn("watchers", sampler.run(stop.clone())).map_err(StartError::Thread)?);
+        spawn(Workers::Tasks, "permissions", until(stop, checking))?;
+        spawn(workers, "watchers", until(stop, sampler.run()))?;
         if let Some(prefix) = config.prefix_metrics.clone() {
-            let exporting = prefixes::export(node.local.clone(), hub.clone(), prefix, metrics.clone(), stop.clone());
-            running.also(workers.spawn("prefixes", exporting).map_err(StartError::Thread)?);
+            let exporting = prefixes::export(node.local.clone(), hub.clone(), prefix, metrics.clone());
+            spawn(workers, "prefixes", until(stop, exporting))?;
         }
         if let Some(scheduler) = Scheduler::new(&node, config, &metrics.snapshots) {
-            let saving = stop.clone().run_until_cancelled_owned(scheduler.run().boxed()).map(|_| ());
-            running.also(Workers::Tasks.spawn("snapshots", saving).map_err(StartError::Thread)?);
+            spawn(Workers::Tasks, "snapshots", until(stop, scheduler.run().boxed()))?;
         }
-        running.also(Workers::Tasks.spawn("coordination", background.ended()).map_err(StartError::Thread)?);
+        spawn(Workers::Tasks, "coordination", background.ended().boxed())?;
         let probe = Arc::new(MemberProbe {
             node: node.clone(),
             hub,
@@ -275,33 +269,21 @@ impl Member {
         http::router(self.probe.clone(), self.metrics.clone(), gateway)
     }
 
-    /// Sets whether gRPC health checks and HTTP probes report that clients are served.
-    pub async fn set_serving(&self, serving: bool) {
-        self.probe.is_stopping.store(!serving, Ordering::Relaxed);
-        let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
-        self.health.set_service_status("", status).await;
+    /// Makes gRPC health checks report that clients are served.
+    pub async fn set_serving(&self) {
+        self.health.set_service_status("", ServingStatus::Serving).await;
     }
 
-    /// Waits until a background task has panicked. Cancel safe.
-    pub(crate) async fn panicked(&self) {
-        self.running.panicked().await;
+    /// Makes gRPC health checks and /livez fail, for good.
+    pub(crate) async fn set_stopping(&self) {
+        self.probe.is_stopping.store(true, Ordering::Relaxed);
+        self.health.set_service_status("", ServingStatus::NotServing).await;
     }
+}
 
-    /// Stops the member and its servers, and waits until they have ended. Returns whether all running calls were
-    /// completed.
-    pub async fn stop(self, clients: Server, members: Server) -> bool {
-        // Clients are stopped first, since their calls may need answers from other members.
-        let answered = clients.shutdown(CLIENTS_STOP_TIME).await;
-        let ended = members.shutdown(MEMBERS_STOP_TIME).await;
-        self.ended().await;
-        answered && ended
-    }
-
-    /// Waits until all background tasks have ended, after the member was stopped.
-    pub async fn ended(self) {
-        let Member { running, .. } = self;
-        running.ended().await;
-    }
+/// Returns a task that runs `work` until the member stops.
+fn until(stop: &CancellationToken, work: impl Future + Send + 'static) -> BoxFuture<'static, ()> {
+    stop.clone().run_until_cancelled_owned(work).map(drop).boxed()
 }
 
 /// Lets idle watch streams check their permissions after each change.

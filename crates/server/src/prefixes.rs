@@ -9,7 +9,6 @@ use stentor_node::Local;
 use stentor_proto::Revision;
 use stentor_proto::peerpb::WatchedRanges;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::metrics::Metrics;
@@ -71,14 +70,8 @@ pub(crate) fn measure(
     })
 }
 
-/// Updates the metrics of the largest prefixes below `prefix` until stopped. Blocks its thread while it measures.
-pub(crate) async fn export(
-    local: Arc<Local>,
-    streams: Arc<impl Streams>,
-    prefix: String,
-    metrics: Metrics,
-    stop: CancellationToken,
-) {
+/// Updates the metrics of the largest prefixes below `prefix`. Never returns. Blocks its thread while it measures.
+pub(crate) async fn export(local: Arc<Local>, streams: Arc<impl Streams>, prefix: String, metrics: Metrics) {
     loop {
         let watched = [watched(&local, &*streams, prefix.as_bytes())];
         let pause = match measure(&local, prefix.as_bytes(), Precision::Sampled, &watched) {
@@ -95,8 +88,6 @@ pub(crate) async fn export(
                 METRICS_PAUSE
             }
         };
-        if stop.run_until_cancelled(sleep(pause)).await.is_none() {
-            return;
-        }
+        sleep(pause).await;
     }
 }

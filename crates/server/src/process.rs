@@ -18,7 +18,7 @@ pub use self::journal::journal;
 pub use self::salvage::salvage;
 use crate::config::Config;
 use crate::logging::{self, Logger};
-use crate::server::{Failure, Host, State, Threads};
+use crate::server::{Failure, Host, Lifecycle, Threads};
 use crate::{Error, Server, descriptors, private, systemd, version};
 
 /// Maximum time for tasks and blocking calls to end after the shutdown. Only a large read can take that long.
@@ -100,16 +100,16 @@ async fn serve(config: &Config, log: &Logger) -> Result<(), Error> {
             }
             _ = timer.tick() => {
                 log.report_suppressed();
-                if matches!(*states.borrow(), State::Starting) {
+                if matches!(*states.borrow(), Lifecycle::Starting) {
                     systemd::extend_start(timer.period());
                 }
             }
             _ = states.changed() => match states.borrow_and_update().clone() {
-                State::Starting => {}
+                Lifecycle::Starting => {}
                 // `systemctl start` must not block on a member that waits for others, since it would end the member
                 // after a while.
-                State::Waiting | State::Serving => systemd::notify(NotifyState::Ready),
-                State::Ended(ended) => return ended,
+                Lifecycle::Waiting | Lifecycle::Serving => systemd::notify(NotifyState::Ready),
+                Lifecycle::Ended(ended) => return ended,
             },
         }
     };

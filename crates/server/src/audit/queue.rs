@@ -38,15 +38,16 @@ pub(super) struct Queue {
     pub(super) summary: Mutex<Summary>,
     /// Number of dropped entries.
     dropped: Counter,
-    state: Mutex<State>,
+    state: Mutex<Backlog>,
     /// Wakes the thread.
     changed: Condvar,
     /// Wakes the calls that wait for room.
     released: Notify,
 }
 
+/// The entries that wait for the thread, and what decides whether more may wait.
 #[derive(Debug, Default)]
-struct State {
+struct Backlog {
     waiting: Batch,
     /// Reserved room in bytes.
     held: Ledger,
@@ -86,7 +87,7 @@ impl Disk {
     }
 }
 
-impl State {
+impl Backlog {
     /// Returns whether what the connection holds, and its address, would still fit into the free room once more.
     fn has_room(&self, entry: &Entry) -> bool {
         let address = self.held.of_address(entry.client.address());

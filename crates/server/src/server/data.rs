@@ -2,43 +2,39 @@
 
 use std::sync::Arc;
 
-use futures::future::{BoxFuture, ready};
 use stentor_mvcc::engine::Engine;
 use stentor_node::{Damage, Dialer, Disks, Joined, Node, Remembered, StartError, Storage};
 use stentor_relay::CopyError;
+use tonic::async_trait;
 
 use super::{Failure, Host};
 use crate::config::Config;
 use crate::member::MemberError;
 
 /// The data of a member during one run.
+#[async_trait]
 pub(super) trait Data: Send + Sync {
     /// Returns whether nothing of a member exists. Changes nothing.
     fn is_new(&self, config: &Config) -> Result<bool, Failure>;
 
     /// Opens the data. `is_joining` is true if a cluster has admitted this member without data.
-    fn open<'a>(
-        &'a mut self,
-        config: &'a Config,
-        dialer: &'a Dialer,
-        is_joining: bool,
-    ) -> BoxFuture<'a, Result<Opened, Failure>>;
+    async fn open(&mut self, config: &Config, dialer: &Dialer, is_joining: bool) -> Result<Opened, Failure>;
 
     /// Opens the data with `engine` in place of the damaged store, which is kept until a received one is adopted.
     fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure>;
 
     /// Waits until the cluster lets this member rejoin, and only then gives up the damaged data, unless it keeps its
     /// log. Returns `None` if the data should be checked again instead. Cancel safe.
-    fn rejoin<'a>(
-        &'a mut self,
-        config: &'a Config,
-        dialer: &'a Dialer,
-        host: &'a Host,
-        damage: &'a Failure,
-    ) -> BoxFuture<'a, Result<Option<Joined>, Failure>>;
+    async fn rejoin(
+        &mut self,
+        config: &Config,
+        dialer: &Dialer,
+        host: &Host,
+        damage: &Failure,
+    ) -> Result<Option<Joined>, Failure>;
 
     /// Opens the cache of a member on a journal, after emptying it if it `is_damaged`. Cancel safe.
-    fn open_cache<'a>(&'a mut self, config: &'a Config, is_damaged: bool) -> BoxFuture<'a, Result<Storage, Failure>>;
+    async fn open_cache(&mut self, config: &Config, is_damaged: bool) -> Result<Storage, Failure>;
 
     /// Records which member the data belongs to, after it has started.
     fn claim(&self, _node: &Node) -> Result<(), Failure> {
@@ -51,8 +47,8 @@ pub(super) trait Data: Send + Sync {
     }
 
     /// Keeps that record current. Never returns.
-    fn keep_recording<'a>(&'a self, _node: &'a Node) -> BoxFuture<'a, std::convert::Infallible> {
-        Box::pin(std::future::pending())
+    async fn keep_recording(&self, _node: &Node) -> std::convert::Infallible {
+        std::future::pending().await
     }
 
     /// Records that the data is damaged, if it is.
@@ -113,6 +109,7 @@ impl<'a> Memory<'a> {
     }
 }
 
+#[async_trait]
 impl Data for Memory<'_> {
     fn is_new(&self, _: &Config) -> Result<bool, Failure> {
         // A restored store has data, even if it belongs to no member yet.
@@ -120,54 +117,50 @@ impl Data for Memory<'_> {
             && matches!(stentor_mvcc::applied_position(&*self.disks.storage()?.engine), Ok(None)))
     }
 
-    fn open<'a>(&'a mut self, config: &'a Config, _: &'a Dialer, _: bool) -> BoxFuture<'a, Result<Opened, Failure>> {
-        Box::pin(ready(self.is_new(config).and_then(|is_unclaimed| {
-            let storage = (self.adapt)(self.disks.storage()?);
-            Ok(Opened { storage, is_unclaimed, awaits_repair: false, is_detached: false })
-        })))
+    async fn open(&mut self, config: &Config, _: &Dialer, _: bool) -> Result<Opened, Failure> {
+        let is_unclaimed = self.is_new(config)?;
+        let storage = (self.adapt)(self.disks.storage()?);
+        Ok(Opened { storage, is_unclaimed, awaits_repair: false, is_detached: false })
     }
 
     fn open_log(&mut self, _: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
         Ok((self.adapt)(Storage { engine, ..self.disks.storage()? }))
     }
 
-    fn open_cache<'a>(&'a mut self, _: &'a Config, is_damaged: bool) -> BoxFuture<'a, Result<Storage, Failure>> {
+    async fn open_cache(&mut self, _: &Config, is_damaged: bool) -> Result<Storage, Failure> {
         if is_damaged {
             self.disks.set_aside();
         }
-        Box::pin(ready(self.disks.storage().map(self.adapt).map_err(Failure::from)))
+        Ok((self.adapt)(self.disks.storage()?))
     }
 
-    fn rejoin<'a>(
-        &'a mut self,
-        config: &'a Config,
-        dialer: &'a Dialer,
-        _: &'a Host,
-        damage: &'a Failure,
-    ) -> BoxFuture<'a, Result<Option<Joined>, Failure>> {
-        Box::pin(async move {
-            if config.relay.is_some() {
-                return Err(damage.unrepaired(
-                    "the copy was only in memory: start the relay again, and check the memory of this machine",
-                ));
-            }
-            if !config.auto_repair {
-                return Err(damage.unrepaired(
-                    "to get the data from the other members, start this one without --stentor-auto-repair=false",
-                ));
-            }
-            // The store may be the part that belongs to another cluster.
-            let is_foreign =
-                matches!(damage, Failure::Member(MemberError::Node(StartError::Damaged(Damage::LogOfAnother))));
-            let mut remembered = self.remembered.clone().filter(|_| !is_foreign).unwrap_or_default();
-            remembered.log = remembered.log.filter(|_| damage.spares_log());
-            let joined = stentor_node::rejoin(&config.node, dialer, &remembered).await;
-            let joined =
-                joined.map_err(|cause| damage.unrepaired(format!("this member can't be repaired: {cause}")))?;
-            if joined.kept_log.is_none() {
-                self.disks.set_aside();
-            }
-            Ok(Some(joined))
-        })
+    async fn rejoin(
+        &mut self,
+        config: &Config,
+        dialer: &Dialer,
+        _: &Host,
+        damage: &Failure,
+    ) -> Result<Option<Joined>, Failure> {
+        if config.relay.is_some() {
+            return Err(damage.unrepaired(
+                "the copy was only in memory: start the relay again, and check the memory of this machine",
+            ));
+        }
+        if !config.auto_repair {
+            return Err(damage.unrepaired(
+                "to get the data from the other members, start this one without --stentor-auto-repair=false",
+            ));
+        }
+        // The store may be the part that belongs to another cluster.
+        let is_foreign =
+            matches!(damage, Failure::Member(MemberError::Node(StartError::Damaged(Damage::LogOfAnother))));
+        let mut remembered = self.remembered.clone().filter(|_| !is_foreign).unwrap_or_default();
+        remembered.log = remembered.log.filter(|_| damage.spares_log());
+        let joined = stentor_node::rejoin(&config.node, dialer, &remembered).await;
+        let joined = joined.map_err(|cause| damage.unrepaired(format!("this member can't be repaired: {cause}")))?;
+        if joined.kept_log.is_none() {
+            self.disks.set_aside();
+        }
+        Ok(Some(joined))
     }
 }

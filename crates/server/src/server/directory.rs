@@ -4,11 +4,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use stentor_mvcc::engine::Engine;
 use stentor_node::{Dialer, Joined, Node, Storage};
 use stentor_relay::CopyError;
 use tokio::time::{Instant, sleep};
+use tonic::async_trait;
 use tracing::{error, warn};
 
 use super::data::{Data, Opened};
@@ -26,76 +26,66 @@ pub(super) struct Directory {
     of_journal: Option<Cache>,
 }
 
+#[async_trait]
 impl Data for Directory {
     fn is_new(&self, config: &Config) -> Result<bool, Failure> {
         Ok(Contents::of(&config.data_dir, &config.wal_dir)?.is_new())
     }
 
-    fn open<'a>(
-        &'a mut self,
-        config: &'a Config,
-        dialer: &'a Dialer,
-        is_joining: bool,
-    ) -> BoxFuture<'a, Result<Opened, Failure>> {
-        Box::pin(async move {
-            if let Some(relay) = &config.relay {
-                copy::prepare(config, relay)?;
-            }
-            let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
-            let storage = directory.open(is_joining, config.node.cache_bytes)?;
-            if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
-                repair::ensure_same_cluster(config, dialer, &member).await?;
-            }
-            if config.node.force_new_cluster
-                && let Some(member) = directory.contents()?.ownership()
-            {
-                stentor_node::ensure_no_majority(&member.others, dialer, member.cluster_id.0).await?;
-            }
-            Ok(Opened {
-                is_unclaimed: data_dir::is_unclaimed(&storage)?,
-                awaits_repair: data_dir::awaits_repair(&storage)?,
-                is_detached: config.relay.is_some()
-                    && stentor_state::is_detached(&*storage.engine).map_err(DataDirError::from)?,
-                storage,
-            })
+    async fn open(&mut self, config: &Config, dialer: &Dialer, is_joining: bool) -> Result<Opened, Failure> {
+        if let Some(relay) = &config.relay {
+            copy::prepare(config, relay)?;
+        }
+        let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
+        let storage = directory.open(is_joining, config.node.cache_bytes)?;
+        if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
+            repair::ensure_same_cluster(config, dialer, &member).await?;
+        }
+        if config.node.force_new_cluster
+            && let Some(member) = directory.contents()?.ownership()
+        {
+            stentor_node::ensure_no_majority(&member.others, dialer, member.cluster_id.0).await?;
+        }
+        Ok(Opened {
+            is_unclaimed: data_dir::is_unclaimed(&storage)?,
+            awaits_repair: data_dir::awaits_repair(&storage)?,
+            is_detached: config.relay.is_some()
+                && stentor_state::is_detached(&*storage.engine).map_err(DataDirError::from)?,
+            storage,
         })
     }
 
     fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
-        Ok(self
-            .of_raft
-            .insert(DataDir::lock(&config.data_dir, &config.wal_dir)?)
-            .open_log(engine, config.node.cache_bytes)?)
+        let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
+        Ok(directory.open_log(engine, config.node.cache_bytes)?)
     }
 
-    fn rejoin<'a>(
-        &'a mut self,
-        config: &'a Config,
-        dialer: &'a Dialer,
-        host: &'a Host,
-        damage: &'a Failure,
-    ) -> BoxFuture<'a, Result<Option<Joined>, Failure>> {
+    async fn rejoin(
+        &mut self,
+        config: &Config,
+        dialer: &Dialer,
+        host: &Host,
+        damage: &Failure,
+    ) -> Result<Option<Joined>, Failure> {
         self.of_raft = None;
-        Box::pin(repair::rejoin(config, dialer, host, damage))
+        repair::rejoin(config, dialer, host, damage).await
     }
 
-    fn open_cache<'a>(&'a mut self, config: &'a Config, is_damaged: bool) -> BoxFuture<'a, Result<Storage, Failure>> {
-        Box::pin(async move {
-            self.of_journal = None;
-            let cache = self.of_journal.insert(Cache::lock(&config.data_dir)?);
-            // Threads of the previous run may still use it.
-            let deadline = Instant::now() + repair::CLOSE_TIME;
-            while cache.is_open()? {
-                if Instant::now() >= deadline {
-                    return Err(DataDirError::InUse { path: config.data_dir.clone() }.into());
-                }
-                sleep(repair::CLOSE_PAUSE).await;
+    async fn open_cache(&mut self, config: &Config, is_damaged: bool) -> Result<Storage, Failure> {
+        self.of_journal = None;
+        let cache = self.of_journal.insert(Cache::lock(&config.data_dir)?);
+        // Threads of the previous run may still use it.
+        let deadline = Instant::now() + repair::CLOSE_TIME;
+        while cache.is_open()? {
+            if Instant::now() >= deadline {
+                return Err(DataDirError::InUse { path: config.data_dir.clone() }.into());
             }
-            if is_damaged {
-                cache.remove()?;
-            }
-            Ok(cache.open(config.node.cache_bytes)?)
-        })
+            sleep(repair::CLOSE_PAUSE).await;
+        }
+        if is_damaged {
+            cache.remove()?;
+        }
+        Ok(cache.open(config.node.cache_bytes)?)
     }
 
     fn claim(&self, node: &Node) -> Result<(), Failure> {
@@ -108,26 +98,25 @@ impl Data for Directory {
         recorded.inspect_err(|error| warn!(%error, "can't update the file `member`")).is_ok()
     }
 
-    fn keep_recording<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Infallible> {
-        Box::pin(async move {
-            let mut recorded = None;
-            loop {
-                sleep(RECORD_INTERVAL).await;
-                let current = Some(Ownership::of(node));
-                if current != recorded && self.record(node) {
-                    recorded = current;
-                }
+    async fn keep_recording(&self, node: &Node) -> Infallible {
+        let mut recorded = None;
+        loop {
+            sleep(RECORD_INTERVAL).await;
+            let current = Some(Ownership::of(node));
+            if current != recorded && self.record(node) {
+                recorded = current;
             }
-        })
+        }
     }
 
     fn note_damage(&self, node: &Node) {
-        if let Some((directory, damage)) = self.of_raft.as_ref().zip(node.integrity.damage())
+        let Some(damage) = node.integrity.damage() else { return };
+        if let Some(directory) = &self.of_raft
             && let Err(error) = directory.note_finding(&damage)
         {
             error!(%error, "can't note the damage in the file `member`: a later start may not notice it at once");
         }
-        if let Some((cache, damage)) = self.of_journal.as_ref().zip(node.integrity.damage())
+        if let Some(cache) = &self.of_journal
             && let Err(error) = cache.note_damage(&damage)
         {
             error!(%error, "can't note the damage in the cache: a later start may not notice it at once");

@@ -17,7 +17,8 @@ use crate::member::MemberError;
 
 /// Reason why a [`Server`](crate::Server) could not start or has stopped. The message says what to do, in terms of the
 /// flags of the program `stentor`.
-#[derive(Clone)]
+#[derive(Clone, thiserror::Error)]
+#[error(transparent)]
 pub struct Error(pub(crate) Arc<Failure>);
 
 /// The kind of an [`Error`].
@@ -77,22 +78,10 @@ impl From<Failure> for Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
 /// Shows the message, since this is what `main` and `unwrap` print.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {self}", self.kind())
-    }
-}
-
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.0.source()
     }
 }
 

@@ -7,14 +7,14 @@ use axum::Router;
 use stentor_node::{Dialer, Joined};
 use stentor_transport::{App, ConnectionLimit, Port, Server};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::{error, warn};
 
-use super::sockets::{self, BIND_TIME, Bound, attach, bind_peers};
+use super::sockets::{self, Bound, attach, bind_peers};
 use super::standby::{STOP_TIME, refuse_all};
-use super::{Failure, Host, State, tls};
+use super::{Failure, Host, Lifecycle, tls};
 use crate::config::{Config, InitialClusterState};
 use crate::metrics::Metrics;
 use crate::snapshots;
@@ -32,7 +32,7 @@ pub(super) async fn introduce(
 ) -> Result<Option<Joined>, Failure> {
     if config.initial_cluster_state == InitialClusterState::Auto {
         let joined = wait_for_others(config, dialer, host, metrics, std::mem::take(peers)).await?;
-        *peers = bind_peers(config, Instant::now() + BIND_TIME).await?;
+        *peers = bind_peers(config).await?;
         return Ok(joined);
     }
     let asking = async {
@@ -87,7 +87,7 @@ async fn wait_for_others(
 /// Lets `systemctl start` return, since the other members or the database may be started only after this one.
 pub(super) async fn report_waiting(config: &Config, host: &Host) -> Infallible {
     sleep(config.wait_cluster_ready_timeout).await;
-    host.state.send_replace(State::Waiting);
+    host.state.send_replace(Lifecycle::Waiting);
     std::future::pending().await
 }
 

@@ -93,7 +93,7 @@ pub(crate) struct Host {
     lacks_database: AtomicBool,
     /// Number of damaged caches of a journal that were emptied.
     replaced_caches: AtomicUsize,
-    state: watch::Sender<State>,
+    state: watch::Sender<Lifecycle>,
     /// The port for clients in this process.
     port: MemoryPort,
     /// A socket that the program has bound for other members. Later runs bind its address again.
@@ -103,9 +103,9 @@ pub(crate) struct Host {
     reopen_audit_log: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
 }
 
-/// The state of a server.
+/// The point that a server has reached between its start and its end.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum State {
+pub(crate) enum Lifecycle {
     #[default]
     Starting,
     /// It has waited for other members for longer than `--experimental-wait-cluster-ready-timeout`.
@@ -166,8 +166,8 @@ impl Server {
     /// # Cancel safety
     /// Dropping the future has no effect on the server.
     pub async fn ready(&self) -> Result<(), Error> {
-        match self.wait_for(|state| matches!(state, State::Serving | State::Ended(_))).await {
-            State::Ended(ended) => ended.and(Err(Failure::Removed.into())),
+        match self.wait_for(|state| matches!(state, Lifecycle::Serving | Lifecycle::Ended(_))).await {
+            Lifecycle::Ended(ended) => ended.and(Err(Failure::Removed.into())),
             _ => Ok(()),
         }
     }
@@ -192,18 +192,18 @@ impl Server {
     /// # Cancel safety
     /// Dropping the future has no effect on the server.
     pub async fn stopped(&self) -> Result<(), Error> {
-        match self.wait_for(|state| matches!(state, State::Ended(_))).await {
-            State::Ended(ended) => ended,
+        match self.wait_for(|state| matches!(state, Lifecycle::Ended(_))).await {
+            Lifecycle::Ended(ended) => ended,
             _ => Ok(()),
         }
     }
 
-    async fn wait_for(&self, is_reached: fn(&State) -> bool) -> State {
+    async fn wait_for(&self, is_reached: fn(&Lifecycle) -> bool) -> Lifecycle {
         // This can't fail, since `self` keeps the sender.
         self.states().wait_for(is_reached).await.map(|state| state.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn states(&self) -> watch::Receiver<State> {
+    pub(crate) fn states(&self) -> watch::Receiver<Lifecycle> {
         self.host.state.subscribe()
     }
 
@@ -289,7 +289,7 @@ impl fmt::Debug for Server {
 impl Host {
     fn end(&self, result: Result<(), Failure>) {
         *self.peer_listener.lock() = None;
-        self.state.send_replace(State::Ended(result.map_err(Error::from)));
+        self.state.send_replace(Lifecycle::Ended(result.map_err(Error::from)));
     }
 }
 

@@ -9,9 +9,9 @@ use stentor_node::{Damage, Dialer, JoinError, Joined, KeptLog, RejoinError, Reme
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-use super::sockets::{BIND_TIME, ClientSockets, bind};
+use super::sockets::{ClientSockets, bind};
 use super::standby::{REPAIRING, Standby};
-use super::{Failure, Host, State};
+use super::{Failure, Host, Lifecycle};
 use crate::config::{Config, InitialClusterState};
 use crate::data_dir::{DataDir, DataDirError, Ownership, quoted};
 use crate::metrics::Metrics;
@@ -105,9 +105,9 @@ pub(super) async fn rejoin(
     }
     let metrics = Metrics::new(config.metrics);
     metrics.node.corruption.damaged.set(1);
-    let patience = Instant::now() + BIND_TIME;
-    let sockets = (ClientSockets::bind(config, patience).await?, bind(&config.listen_metrics_urls, patience).await?);
-    let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), sockets.0, sockets.1)?;
+    let clients = ClientSockets::bind(config).await?;
+    let metrics_only = bind(&config.listen_metrics_urls).await?;
+    let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), clients, metrics_only)?;
 
     let joined = tokio::select! {
         joined = stentor_node::rejoin(&config.node, dialer, &remembered) => joined,
@@ -205,7 +205,7 @@ fn remembered(member: Ownership, damage: &Failure) -> Remembered {
 /// Tells the operator and systemd if the other members don't answer soon.
 async fn explain_delay(config: &Config, host: &Host) -> Infallible {
     sleep(config.wait_cluster_ready_timeout).await;
-    host.state.send_replace(State::Waiting);
+    host.state.send_replace(Lifecycle::Waiting);
     warn!(
         help = "start the other members. If most of them are lost or damaged too, see `The majority is lost` in \
                 docs/guides/recovery.md. Don't delete any data directory before the cluster works again",

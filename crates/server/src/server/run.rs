@@ -11,13 +11,13 @@ use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_relay::CopyError;
 use stentor_transport::{ConnectionLimit, Port};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::data::Data;
-use super::sockets::{BIND_TIME, ClientSockets, attach};
+use super::sockets::{ClientSockets, attach};
 use super::start::{Started, start};
-use super::{Failure, Host, State, tls};
+use super::{Failure, Host, Lifecycle, tls};
 use crate::config::Config;
 use crate::member::{Member, MemberError};
 use crate::relay;
@@ -71,7 +71,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
         match timeout(config.wait_cluster_ready_timeout, &mut caught_up).await {
             Ok(caught_up) => caught_up?,
             Err(_) => {
-                host.state.send_replace(State::Waiting);
+                host.state.send_replace(Lifecycle::Waiting);
                 caught_up.await?;
             }
         }
@@ -91,14 +91,14 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
             Either::Left(sockets) => sockets,
             Either::Right(standby) => {
                 standby.stop().await;
-                ClientSockets::bind(config, Instant::now() + BIND_TIME).await?
+                ClientSockets::bind(config).await?
             }
         };
         let client_app = if clients.http.is_empty() { member.app() } else { member.grpc_app() };
         attach(&instance.clients, clients.grpc, &for_clients, &client_app, client_tls.as_ref())?;
         attach(&instance.clients, clients.http, &for_clients, &member.http_app(), client_tls.as_ref())?;
         instance.clients.serve(host.port.listen(), client_app);
-        member.set_serving(true).await;
+        member.set_serving().await;
         has_served = true;
         host.has_served.store(true, Ordering::Relaxed);
         let urls: Vec<_> = config.listen_client_urls.iter().map(ToString::to_string).collect();
@@ -113,22 +113,22 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
             info!("the console is at {url}");
         }
         *host.client_urls.lock() = urls;
-        host.state.send_replace(State::Serving);
+        host.state.send_replace(Lifecycle::Serving);
         match data.keep_recording(&node).await {}
     };
     let ended = tokio::select! {
         failed = serving => failed,
         () = host.stop.cancelled() => Ok(()),
         () = node.membership.removed() => Ok(()),
-        () = member.panicked() => Err(Failure::Panicked),
+        () = member.running.panicked() => Err(Failure::Panicked),
         failure = failed(member, config, data) => Err(failure),
         failure = copying_ended(&mut copying, member) => Err(failure),
     };
-    host.state.send_replace(State::Starting);
+    host.state.send_replace(Lifecycle::Starting);
     if has_served {
         node.leases.checkpoint(HAND_OVER_TIME).await;
         node.leadership.hand_over(HAND_OVER_TIME).await;
-        member.set_serving(false).await;
+        member.set_stopping().await;
         data.record(&node);
     }
     // If the process ended while threads use the store, it could crash.

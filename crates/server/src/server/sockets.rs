@@ -1,7 +1,7 @@
 //! The sockets of a server.
 
 use std::convert::Infallible;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::TcpListener;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::private;
 
 /// Maximum time for retries if an address is in use. After a process was killed, the kernel needs a moment to release
 /// its ports.
-pub(super) const BIND_TIME: Duration = Duration::from_secs(2);
+const BIND_TIME: Duration = Duration::from_secs(2);
 
 /// Delay between two attempts to bind.
 const BIND_PAUSE: Duration = Duration::from_millis(20);
@@ -30,9 +30,9 @@ pub(super) struct ClientSockets {
 }
 
 impl ClientSockets {
-    pub(super) async fn bind(config: &Config, patience: Instant) -> std::io::Result<ClientSockets> {
-        let grpc = bind(&config.listen_client_urls, patience).await?;
-        Ok(ClientSockets { grpc, http: bind(&config.listen_client_http_urls, patience).await? })
+    pub(super) async fn bind(config: &Config) -> io::Result<ClientSockets> {
+        let grpc = bind(&config.listen_client_urls).await?;
+        Ok(ClientSockets { grpc, http: bind(&config.listen_client_http_urls).await? })
     }
 
     /// Replaces port 0 in the client URLs by the port that the system has chosen, which later runs then bind again.
@@ -50,12 +50,12 @@ impl ClientSockets {
 }
 
 /// Binds the peer sockets. A single member without explicit peer URLs runs without them if the default ports are taken.
-pub(super) async fn bind_peers(config: &Config, patience: Instant) -> std::io::Result<Vec<Bound>> {
+pub(super) async fn bind_peers(config: &Config) -> io::Result<Vec<Bound>> {
     let may_do_without = !config.listens_for_peers && config.node.initial_cluster.len() == 1;
     // The client ports were free, and the kernel releases all ports of a killed process together, so there is no need
     // to wait.
-    let patience = if may_do_without { Instant::now() } else { patience };
-    match bind(&config.listen_peer_urls, patience).await {
+    let patience = if may_do_without { Duration::ZERO } else { BIND_TIME };
+    match bind_within(&config.listen_peer_urls, patience).await {
         Err(error) if may_do_without => {
             info!(%error, "not listening for other members: set --listen-peer-urls before you add one");
             Ok(Vec::new())
@@ -79,8 +79,13 @@ pub(super) struct Allows {
     pub(super) plain: bool,
 }
 
-/// Binds a socket for each address in the URLs. Retries addresses that are in use until `patience`.
-pub(super) async fn bind(urls: &[Url], patience: Instant) -> std::io::Result<Vec<Bound>> {
+/// Binds a socket for each address in the URLs. Retries addresses that are in use for [`BIND_TIME`].
+pub(super) async fn bind(urls: &[Url]) -> io::Result<Vec<Bound>> {
+    bind_within(urls, BIND_TIME).await
+}
+
+async fn bind_within(urls: &[Url], patience: Duration) -> io::Result<Vec<Bound>> {
+    let deadline = Instant::now() + patience;
     let mut bound = Vec::new();
     let mut is_told = false;
     for (index, url) in urls.iter().enumerate() {
@@ -89,7 +94,7 @@ pub(super) async fn bind(urls: &[Url], patience: Instant) -> std::io::Result<Vec
         }
         let socket = loop {
             match SocketAcceptor::bind(url) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < patience => {
+                Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
                     if !std::mem::replace(&mut is_told, true) {
                         info!(%error, "an address is still in use: retrying for up to two seconds");
                     }
@@ -123,7 +128,7 @@ pub(super) fn attach(
 }
 
 /// Takes over a socket that the program has bound for the only peer URL.
-pub(super) fn adopt_peer_listener(config: &Config, listener: TcpListener) -> std::io::Result<Bound> {
+pub(super) fn adopt_peer_listener(config: &Config, listener: TcpListener) -> io::Result<Bound> {
     let (socket, tls) = (TcpAcceptor::from_std(listener)?, config.listen_peer_urls.iter().any(Url::is_secure));
     Ok(Bound { socket: SocketAcceptor::Tcp(socket), index: 0, allows: Allows { tls, plain: !tls } })
 }

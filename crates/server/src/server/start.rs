@@ -8,12 +8,11 @@ use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_node::{Damage, Disks, Environment, Joined, StartError, Storage};
 use stentor_relay::Relay;
 use stentor_relay::requests::Requests;
-use tokio::time::Instant;
 use tracing::info;
 
 use super::data::{Data, Memory, Opened};
 use super::introduce::introduce;
-use super::sockets::{self, BIND_TIME, Bound, ClientSockets, bind, bind_peers};
+use super::sockets::{self, Bound, ClientSockets, bind, bind_peers};
 use super::standby::{NO_DATA, NO_JOURNAL, REPAIRING, Standby};
 use super::tls::{self, Acceptor};
 use super::{Error, Failure, Host, journal};
@@ -68,10 +67,9 @@ pub(super) async fn start(
     data: &mut dyn Data,
     mut environment: Environment,
     host: &Host,
-    damage: Option<Failure>,
+    mut damage: Option<Failure>,
 ) -> Result<Started, Failure> {
     if let Some(journal) = config.journal.clone() {
-        let mut damage = damage;
         loop {
             match attempt_on_journal(config, &journal, data, &environment, host, damage.as_ref()).await {
                 Err(failure) if failure.is_damage() => damage = Some(failure),
@@ -117,14 +115,13 @@ async fn attempt(
     let audit_log = open_audit_log(config, host, &metrics)?;
     let connections = sockets::connections(config)?;
     // Addresses are bound before the data is opened, which may take longer, so that conflicts are reported early.
-    let patience = Instant::now() + BIND_TIME;
-    let mut clients = ClientSockets::bind(config, patience).await?;
+    let mut clients = ClientSockets::bind(config).await?;
     clients.note_ports(config);
-    let mut metrics_only = bind(&config.listen_metrics_urls, patience).await?;
+    let mut metrics_only = bind(&config.listen_metrics_urls).await?;
     let peer_listener = host.peer_listener.lock().take();
     let mut peers = match peer_listener {
         Some(listener) => vec![sockets::adopt_peer_listener(config, listener)?],
-        None => bind_peers(config, patience).await?,
+        None => bind_peers(config).await?,
     };
     let (client_tls, peer_tls) = (tls::for_clients(config)?, tls::for_peers(config, host)?);
 
@@ -136,9 +133,8 @@ async fn attempt(
             Standby::start(config, &metrics, NO_DATA, "waiting for the other members", clients, metrics_only)?;
         joined = introduce(config, dialer, host, &metrics, &mut peers).await?;
         standby.stop().await;
-        let patience = Instant::now() + BIND_TIME;
-        clients = ClientSockets::bind(config, patience).await?;
-        metrics_only = bind(&config.listen_metrics_urls, patience).await?;
+        clients = ClientSockets::bind(config).await?;
+        metrics_only = bind(&config.listen_metrics_urls).await?;
         // The wait has no limit, so the operator may have restored a snapshot meanwhile.
         is_new = data.is_new(config)?;
         joined = joined.filter(|_| is_new);
@@ -208,10 +204,9 @@ async fn attempt_on_journal(
     let metrics = Metrics::new(config.metrics);
     let audit_log = open_audit_log(config, host, &metrics)?;
     let (connections, client_tls) = (sockets::connections(config)?, tls::for_clients(config)?);
-    let patience = Instant::now() + BIND_TIME;
-    let clients = ClientSockets::bind(config, patience).await?;
+    let clients = ClientSockets::bind(config).await?;
     clients.note_ports(config);
-    let metrics_only = bind(&config.listen_metrics_urls, patience).await?;
+    let metrics_only = bind(&config.listen_metrics_urls).await?;
 
     // The database may be down, and reading the store from it takes a while. Probes must get an answer meanwhile.
     let standby = |clients, metrics_only| {
@@ -223,7 +218,7 @@ async fn attempt_on_journal(
     // Later runs must not accept another loss.
     config.node.force_new_cluster = false;
     for_metrics.stop().await;
-    let metrics_only = bind(&config.listen_metrics_urls, Instant::now() + BIND_TIME).await?;
+    let metrics_only = bind(&config.listen_metrics_urls).await?;
 
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
     let mut instance = Instance::with_metrics(origin, config, environment.clone(), metrics)?;

@@ -5,10 +5,8 @@ use std::time::Duration;
 
 use stentor_node::Environment;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::StreamLabel;
 use super::lag::{Lag, Now};
 use super::slow::{Change, SlowPeriod, SlowWatchers, StreamIdentity};
 use super::streams::{OpenStream as _, Streams, state_name};
@@ -41,11 +39,12 @@ impl<S: Streams> Sampler<S> {
         Sampler { streams, metrics, environment, begun: Instant::now(), slow }
     }
 
-    /// Takes samples until stopped.
-    pub async fn run(mut self, stop: CancellationToken) {
+    /// Takes samples. Never returns.
+    pub async fn run(mut self) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+        loop {
+            ticks.tick().await;
             self.sample();
         }
     }
@@ -105,11 +104,10 @@ fn log_changes(changes: Vec<Change>) {
 }
 
 fn log_slow(stream: &StreamIdentity, count: u64, worst: &WatcherReport, lag: Lag) {
-    let label = stream.label();
     warn!(
         stream = stream.id,
-        remote = label.peer_text(),
-        user_agent = label.user_agent,
+        remote = stream.label.peer_text(),
+        user_agent = stream.label.user_agent,
         slow_watchers = count,
         worst_watch_id = worst.id,
         worst_range = cut(&format!("{:?}", worst.range)),
@@ -121,23 +119,16 @@ fn log_slow(stream: &StreamIdentity, count: u64, worst: &WatcherReport, lag: Lag
 }
 
 fn log_recovered(stream: &StreamIdentity, period: &SlowPeriod, what: &'static str) {
-    let label = stream.label();
     info!(
         stream = stream.id,
-        remote = label.peer_text(),
-        user_agent = label.user_agent,
+        remote = stream.label.peer_text(),
+        user_agent = stream.label.user_agent,
         slow_watchers = period.count,
         slow_for_ms = period.lasted_ms,
         worst_lag_ms = period.lag.ms,
         worst_lag_revisions = period.lag.revisions,
         "{what}"
     );
-}
-
-impl StreamIdentity {
-    fn label(&self) -> StreamLabel {
-        self.label.as_deref().map(StreamLabel::parse).unwrap_or_default()
-    }
 }
 
 /// Returns the text, or its beginning if it is too long.

@@ -5,9 +5,9 @@
 //! observed with a lag: a watcher that has just started to replay old history is not slow either.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
+use super::StreamLabel;
 use super::lag::{Lag, Now};
 use super::streams::OpenStream;
 use stentor_watch::{StreamReport, WatcherReport};
@@ -28,7 +28,7 @@ pub(super) enum Change {
         /// Number of slow watchers.
         count: u64,
         /// Watcher that has been behind for the longest time.
-        worst: Box<WatcherReport>,
+        worst: WatcherReport,
         lag: Lag,
     },
     /// No watcher of the stream is slow any more.
@@ -38,14 +38,14 @@ pub(super) enum Change {
 }
 
 /// Identity of a stream, kept after it has ended.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct StreamIdentity {
     pub(super) id: u64,
-    pub(super) label: Option<Arc<str>>,
+    pub(super) label: StreamLabel,
 }
 
 /// Period in which watchers of a stream were slow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct SlowPeriod {
     /// Start of the period, in milliseconds of the monotonic clock.
     begun_ms: u64,
@@ -88,7 +88,7 @@ struct Seen {
 #[derive(Debug, Default)]
 struct Found {
     count: u64,
-    worst: Option<Box<WatcherReport>>,
+    worst: Option<WatcherReport>,
     lag: Lag,
 }
 
@@ -170,7 +170,10 @@ impl Sample<'_> {
 
 impl LaggingStream {
     fn new(report: &StreamReport, now_ms: u64) -> LaggingStream {
-        let known = StreamIdentity { id: report.id, label: report.label.clone() };
+        let known = StreamIdentity {
+            id: report.id,
+            label: report.label.as_deref().map(StreamLabel::parse).unwrap_or_default(),
+        };
         LaggingStream { known, since_ms: now_ms, sample: 0, watchers: HashMap::new(), period: None }
     }
 
@@ -202,8 +205,7 @@ impl LaggingStream {
                 period.lag = period.lag.max(found.lag);
                 None
             }
-            (None, Some(_)) => self.period.take().map(|period| Change::Recovered { stream, period }),
-            (None, None) => None,
+            (None, _) => self.period.take().map(|period| Change::Recovered { stream, period }),
         }
     }
 }
@@ -212,7 +214,7 @@ impl Found {
     fn add(&mut self, watcher: WatcherReport, lag: Lag) {
         self.count += 1;
         if self.worst.is_none() || lag.ms > self.lag.ms {
-            self.worst = Some(Box::new(watcher));
+            self.worst = Some(watcher);
             self.lag = lag;
         }
     }

@@ -207,7 +207,7 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         // Otherwise the disk has failed, and the member waits until it is stopped.
         if node.leadership.caught_up().await.is_ok() {
             server.serve_clients(clients);
-            member.set_serving(true).await;
+            member.set_serving().await;
             let mut state = world.lock();
             state.trace_event(now(), format_args!("m{number} serves"));
             (state.hosts[number].is_serving, state.hosts[number].has_served) = (true, true);

@@ -96,7 +96,7 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     let serving = async {
         requests.ready().await;
         server.serve_clients(Network::for_clients().await?);
-        member.set_serving(true).await;
+        member.set_serving().await;
         world.lock().relay_is_ready(number, &member.node, has_copy, metrics.relay.lists.get());
         loop {
             sleep(random.millis(200, 3_000)).await;

@@ -96,7 +96,7 @@ impl Watched {
         };
         let sampler = Sampler::new(streams.clone(), Duration::from_secs(10), metrics.clone(), environment);
         let stop = tokio_util::sync::CancellationToken::new();
-        tokio::spawn(sampler.run(stop.clone()));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(sampler.run()));
         Watched { streams, metrics, lines, stop, _log: log }
     }
 

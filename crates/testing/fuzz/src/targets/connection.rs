@@ -58,7 +58,7 @@ async fn exchange(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let server = Instance::new(engine.into(), &config, environment).map_err(|e| failed(&e))?;
     let port = MemoryPort::with_buffer(PIPE_BYTES);
     server.serve_clients(port.listen());
-    server.member.set_serving(true).await;
+    server.member.set_serving().await;
     let mut client = port.connect()?;
     let mut answer = Vec::new();
     // The server closes the connection if it can't read the data.

@@ -106,7 +106,7 @@ impl Setup {
         let port = MemoryPort::default();
         instance.serve_clients(port.listen());
         Box::pin(async {
-            instance.member.set_serving(true).await;
+            instance.member.set_serving().await;
             TestMember { setup: self, instance, port, tcp_address: None }
         })
     }
