@@ -4,17 +4,16 @@ use bytes::Bytes;
 use prost::Message;
 use stentor_grpc::{Audit, Method, framing};
 use stentor_proto::KeyRange;
-use stentor_proto::authpb::permission;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest,
-    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
-    AuthenticateRequest, CompactionRequest, DeleteRangeRequest, DowngradeRequest, HashKvRequest, LeaseGrantRequest,
-    LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest, MemberPromoteRequest,
-    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    request_op,
+    AlarmRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGrantPermissionRequest,
+    AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
+    AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, CompactionRequest,
+    DeleteRangeRequest, DowngradeRequest, HashKvRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+    MoveLeaderRequest, PutRequest, RangeRequest, TxnRequest,
 };
 use stentor_proto::historypb::{
     BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, SearchRequest, VersionsRequest,
@@ -87,19 +86,6 @@ pub(super) struct Details {
     facts: Line<'static>,
 }
 
-/// Returns the keys that a call of the service `History` reads.
-fn history_keys(method: &str, message: Bytes) -> Option<KeyRange> {
-    match method {
-        "Versions" => VersionsRequest::decode(message).ok()?.keys(),
-        "RangeAt" => RangeAtRequest::decode(message).ok()?.keys(),
-        "Diff" => DiffRequest::decode(message).ok()?.keys(),
-        "Changes" => ChangesRequest::decode(message).ok()?.keys(),
-        "Browse" => BrowseRequest::decode(message).ok()?.keys(),
-        "Search" => SearchRequest::decode(message).ok()?.keys(),
-        _ => None,
-    }
-}
-
 impl Details {
     /// Decodes a framed request. `answer` is the beginning of a successful response. A request that can't be decoded has
     /// no details: its service refuses it.
@@ -127,12 +113,23 @@ impl Details {
             "LeaseKeepAlive" if request.is_empty() => self.lease(decode!(LeaseKeepAliveRequest).id),
             "Watch" => {
                 let RangeRequest { key, range_end, .. } = decode!(RangeRequest);
-                self.operations.push((Access::Watch, KeyRange::from_wire(key, range_end)));
+                self.range(Access::Watch, key, range_end);
             }
-            "Range" | "RangeStream" => self.range(decode!(RangeRequest)),
-            "Put" => self.put(decode!(PutRequest)),
+            "Range" | "RangeStream" => {
+                let RangeRequest { key, range_end, revision, .. } = decode!(RangeRequest);
+                self.range(Access::Read, key, range_end);
+                if revision > 0 {
+                    self.revision(revision);
+                }
+            }
+            "Put" => {
+                let PutRequest { key, lease, .. } = decode!(PutRequest);
+                self.key(Access::Put, key);
+                self.lease(lease);
+            }
             "DeleteRange" => {
-                self.delete(decode!(DeleteRangeRequest));
+                let DeleteRangeRequest { key, range_end, .. } = decode!(DeleteRangeRequest);
+                self.range(Access::Delete, key, range_end);
                 if let Some(answer) = answer {
                     self.facts.number("deleted", answer.message().number(2).unwrap_or(0) as i64);
                 }
@@ -149,26 +146,18 @@ impl Details {
             "HashKV" => self.revision(decode!(HashKvRequest).revision),
             "Lock" => {
                 let LockRequest { name, lease } = decode!(LockRequest);
-                self.operations.push((Access::Put, candidates(&name)));
+                self.queue(Access::Put, &name);
                 self.lease(lease);
             }
-            "Unlock" => self.operations.push((Access::Delete, KeyRange::key(decode!(UnlockRequest).key))),
+            "Unlock" => self.key(Access::Delete, decode!(UnlockRequest).key),
             "Campaign" => {
                 let CampaignRequest { name, lease, .. } = decode!(CampaignRequest);
-                self.operations.push((Access::Put, candidates(&name)));
+                self.queue(Access::Put, &name);
                 self.lease(lease);
             }
-            "Proclaim" => {
-                let leader = decode!(ProclaimRequest).leader?;
-                self.operations.push((Access::Put, KeyRange::key(leader.key)));
-            }
-            "Resign" => {
-                let leader = decode!(ResignRequest).leader?;
-                self.operations.push((Access::Delete, KeyRange::key(leader.key)));
-            }
-            "Leader" | "Observe" => {
-                self.operations.push((Access::Read, candidates(&decode!(LeaderRequest).name)));
-            }
+            "Proclaim" => self.key(Access::Put, decode!(ProclaimRequest).leader?.key),
+            "Resign" => self.key(Access::Delete, decode!(ResignRequest).leader?.key),
+            "Leader" | "Observe" => self.queue(Access::Read, &decode!(LeaderRequest).name),
             "LeaseGrant" => {
                 let LeaseGrantRequest { id, ttl } = decode!(LeaseGrantRequest);
                 // The server chooses the id if the request has none.
@@ -178,9 +167,12 @@ impl Details {
             }
             "LeaseRevoke" => self.lease(decode!(LeaseRevokeRequest).id),
             "LeaseTimeToLive" => self.lease(decode!(LeaseTimeToLiveRequest).id),
-            "Versions" | "RangeAt" | "Diff" | "Changes" | "Browse" | "Search" => {
-                self.operations.push((Access::Read, history_keys(method, message)?));
-            }
+            "Versions" => self.history(decode!(VersionsRequest)),
+            "RangeAt" => self.history(decode!(RangeAtRequest)),
+            "Diff" => self.history(decode!(DiffRequest)),
+            "Changes" => self.history(decode!(ChangesRequest)),
+            "Browse" => self.history(decode!(BrowseRequest)),
+            "Search" => self.history(decode!(SearchRequest)),
             "MemberAdd" => {
                 let MemberAddRequest { peer_ur_ls, is_learner } = decode!(MemberAddRequest);
                 if let Some(id) = answer.and_then(|answer| answer.message().nested(2)?.number(1)) {
@@ -201,7 +193,7 @@ impl Details {
                 let request = decode!(AlarmRequest);
                 self.only_reads = request.action() == AlarmAction::Get;
                 self.facts.text("action", request.action().as_str_name().to_ascii_lowercase());
-                self.facts.text("alarm", AlarmType::as_str_name(&request.alarm()).to_ascii_lowercase());
+                self.facts.text("alarm", request.alarm().as_str_name().to_ascii_lowercase());
                 self.facts.id("member", request.member_id);
             }
             "Downgrade" => {
@@ -232,7 +224,7 @@ impl Details {
                 let AuthRoleGrantPermissionRequest { name, perm } = decode!(AuthRoleGrantPermissionRequest);
                 let permission = perm?;
                 self.facts.text("role", name);
-                let kind = permission::Type::as_str_name(&permission.perm_type()).to_ascii_lowercase();
+                let kind = permission.perm_type().as_str_name().to_ascii_lowercase();
                 self.facts.text("permission", kind);
                 self.facts.keys("keys", &[KeyRange::from_wire(permission.key, permission.range_end)]);
             }
@@ -258,40 +250,36 @@ impl Details {
         line.append(self.facts);
     }
 
-    fn range(&mut self, request: RangeRequest) {
-        self.operations.push((Access::Read, KeyRange::from_wire(request.key, request.range_end)));
-        if request.revision > 0 {
-            self.revision(request.revision);
-        }
+    fn key(&mut self, access: Access, key: Bytes) {
+        self.operations.push((access, KeyRange::key(key)));
     }
 
-    fn put(&mut self, request: PutRequest) {
-        self.operations.push((Access::Put, KeyRange::key(request.key)));
-        self.lease(request.lease);
+    fn range(&mut self, access: Access, key: Bytes, range_end: Bytes) {
+        self.operations.push((access, KeyRange::from_wire(key, range_end)));
     }
 
-    fn delete(&mut self, request: DeleteRangeRequest) {
-        self.operations.push((Access::Delete, KeyRange::from_wire(request.key, request.range_end)));
+    /// Adds the keys of all clients that wait for a lock or an election.
+    fn queue(&mut self, access: Access, name: &[u8]) {
+        self.operations.push((access, KeyRange::prefix([name, b"/"].concat())));
+    }
+
+    fn history(&mut self, request: impl HistoryRequest) {
+        self.operations.extend(request.keys().map(|keys| (Access::Read, keys)));
     }
 
     /// Adds the operations of a transaction. If `succeeded` is known, only the executed branch is added.
     fn txn(&mut self, request: TxnRequest, succeeded: Option<bool>) {
         for compare in request.compare {
-            self.operations.push((Access::Read, KeyRange::from_wire(compare.key, compare.range_end)));
+            self.range(Access::Read, compare.key, compare.range_end);
         }
         let success = request.success.into_iter().filter(|_| succeeded != Some(false));
         let failure = request.failure.into_iter().filter(|_| succeeded != Some(true));
-        for RequestOp { request } in success.chain(failure) {
+        for request in success.chain(failure).filter_map(|operation| operation.request) {
             match request {
-                Some(request_op::Request::RequestRange(range)) => {
-                    self.operations.push((Access::Read, KeyRange::from_wire(range.key, range.range_end)));
-                }
-                Some(request_op::Request::RequestPut(put)) => {
-                    self.operations.push((Access::Put, KeyRange::key(put.key)));
-                }
-                Some(request_op::Request::RequestDeleteRange(delete)) => self.delete(delete),
-                Some(request_op::Request::RequestTxn(nested)) => self.txn(nested, None),
-                None => {}
+                Request::RequestRange(range) => self.range(Access::Read, range.key, range.range_end),
+                Request::RequestPut(put) => self.key(Access::Put, put.key),
+                Request::RequestDeleteRange(delete) => self.range(Access::Delete, delete.key, delete.range_end),
+                Request::RequestTxn(nested) => self.txn(nested, None),
             }
         }
     }
@@ -313,16 +301,13 @@ impl Details {
     }
 }
 
-/// Returns the keys of all clients that wait for a lock or an election.
-fn candidates(name: &[u8]) -> KeyRange {
-    KeyRange::prefix([name, b"/"].concat())
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
     use stentor_proto::authpb::Permission;
-    use stentor_proto::etcdserverpb::{Compare, LeaseGrantResponse, Member, MemberAddResponse, TxnResponse};
+    use stentor_proto::etcdserverpb::{
+        Compare, LeaseGrantResponse, Member, MemberAddResponse, RequestOp, TxnResponse, request_op,
+    };
     use stentor_proto::v3electionpb::LeaderKey;
 
     use super::*;

@@ -1,5 +1,6 @@
 //! Entries of the audit log, recorded when a call has been answered. Their requests are not decoded yet.
 
+use std::io::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -138,11 +139,8 @@ impl Default for Answer {
 impl Answer {
     /// Adds received data, as far as there is room.
     pub(super) fn push(&mut self, data: &[u8]) {
-        if let Some(room) = self.bytes.get_mut(self.length..) {
-            let count = room.len().min(data.len());
-            room[..count].copy_from_slice(&data[..count]);
-            self.length += count;
-        }
+        // Writing to a slice stops at its end, and can't fail.
+        self.length += (&mut self.bytes[self.length..]).write(data).unwrap_or(0);
     }
 
     /// Returns whether the beginning of the first message is complete.
@@ -164,41 +162,33 @@ pub(super) struct Fields<'a>(&'a [u8]);
 impl<'a> Fields<'a> {
     /// Returns a number.
     pub(super) fn number(self, tag: u32) -> Option<u64> {
-        if let Value::Number(number) = self.find(tag)? { Some(number) } else { None }
+        Some(self.find((tag, WireType::Varint))?.0)
     }
 
     /// Returns the fields of a nested message.
     pub(super) fn nested(self, tag: u32) -> Option<Fields<'a>> {
-        if let Value::Bytes(bytes) = self.find(tag)? { Some(Fields(bytes)) } else { None }
+        Some(Fields(self.find((tag, WireType::LengthDelimited))?.1))
     }
 
-    fn find(self, wanted: u32) -> Option<Value<'a>> {
+    /// Returns the number that follows the key of a field, and the content if that number is a length.
+    fn find(self, wanted: (u32, WireType)) -> Option<(u64, &'a [u8])> {
         let mut rest = self.0;
         while !rest.is_empty() {
             let (tag, wire_type) = decode_key(&mut rest).ok()?;
             let number = decode_varint(&mut rest).ok()?;
-            let value = match wire_type {
-                WireType::Varint => Value::Number(number),
-                WireType::LengthDelimited => {
-                    let (content, others) = rest.split_at(rest.len().min(usize::try_from(number).ok()?));
-                    rest = others;
-                    Value::Bytes(content)
-                }
+            let length = match wire_type {
+                WireType::Varint => 0,
+                WireType::LengthDelimited => rest.len().min(usize::try_from(number).ok()?),
                 // The responses don't begin with fields of other types.
                 _ => return None,
             };
-            if tag == wanted {
-                return Some(value);
+            let content = rest.split_off(..length)?;
+            if (tag, wire_type) == wanted {
+                return Some((number, content));
             }
         }
         None
     }
-}
-
-/// Value of a field.
-enum Value<'a> {
-    Number(u64),
-    Bytes(&'a [u8]),
 }
 
 #[cfg(test)]

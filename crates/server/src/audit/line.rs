@@ -78,12 +78,11 @@ impl<'a> Line<'a> {
     /// Adds the id of a lease or member, in the form that `etcdctl` prints. As a number, it would be too large for many
     /// programs that read JSON.
     pub(super) fn id(&mut self, name: &'static str, id: u64) {
-        self.fields.push((name, Value::Text(format!("{id:x}").into())));
+        self.text(name, format!("{id:x}"));
     }
 
     pub(super) fn time(&mut self, name: &'static str, time: Timestamp) {
-        let text = time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-        self.fields.push((name, Value::Text(text.into())));
+        self.text(name, time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string());
     }
 
     pub(super) fn text(&mut self, name: &'static str, text: impl Into<Cow<'a, str>>) {

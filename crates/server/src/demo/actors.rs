@@ -1,13 +1,10 @@
 //! Plays the shop: writes its past into an empty store, and then acts as its programs.
 
-use std::future::poll_fn;
 use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Full};
-use prost::Message as _;
-use stentor_grpc::framing::Prefix;
 use stentor_node::{BEFORE_FIRST, Disks, Growth, Node, ProposeError};
 use stentor_proto::authpb::{Permission, permission};
+use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
@@ -18,7 +15,7 @@ use stentor_proto::{KeyRange, Revision};
 use stentor_state::{Caller, Store};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::transport::Endpoint;
-use tower::{BoxError, Service as _};
+use tower::BoxError;
 
 use super::shop::{self, CHECKOUT, INSTANCES, MISTAKE, PROGRAM, START};
 
@@ -145,17 +142,12 @@ impl Watcher {
     async fn watch(&self, url: &str) -> Result<(), BoxError> {
         let (key, range_end) = KeyRange::prefix(self.prefix).to_wire();
         let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
-        let message = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
-        let framed = [&Prefix::encode(message.len().try_into()?)[..], &message].concat();
-        let request = http::Request::post("/etcdserverpb.Watch/Watch")
-            .header(http::header::CONTENT_TYPE, "application/grpc")
-            .body(tonic::body::Body::new(Full::new(bytes::Bytes::from(framed))))?;
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         // Without a window, the server can't send anything.
         let endpoint = Endpoint::from_shared(url.to_owned())?.initial_stream_window_size(self.is_stuck.then_some(0));
-        let mut channel = endpoint.user_agent(self.name)?.connect_lazy();
-        poll_fn(|cx| channel.poll_ready(cx)).await?;
-        let mut responses = channel.call(request).await?.into_body();
-        while responses.frame().await.transpose()?.is_some() {}
+        let mut client = WatchClient::new(endpoint.user_agent(self.name)?.connect_lazy());
+        let mut responses = client.watch(tokio_stream::once(request)).await?.into_inner();
+        while responses.message().await?.is_some() {}
         Ok(())
     }
 }

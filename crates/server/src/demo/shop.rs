@@ -3,7 +3,6 @@
 //! The past and the present come from the same function, which has no clock and no randomness. So every demo has the
 //! same revisions when it starts, and the number of keys is bounded however long it runs.
 
-use bytes::Bytes;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
 use stentor_proto::storagepb::log_entry::Op;
@@ -178,15 +177,11 @@ fn name(instance: usize) -> String {
 }
 
 fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }
+    PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() }
 }
 
 fn delete(key: &str) -> DeleteRangeRequest {
-    DeleteRangeRequest { key: bytes(key), ..DeleteRangeRequest::default() }
-}
-
-fn bytes(text: &str) -> Bytes {
-    Bytes::copy_from_slice(text.as_bytes())
+    DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() }
 }
 
 #[cfg(test)]

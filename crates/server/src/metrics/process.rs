@@ -16,21 +16,23 @@ const TICKS_PER_SECOND: f64 = 100.0;
 pub(crate) struct ProcessCollector;
 
 impl Collector for ProcessCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         if let Some(seconds) = cpu_seconds() {
-            let metric = ConstCounter::new(seconds);
-            let help = "Total user and system CPU time in seconds";
-            metric.encode(encoder.encode_descriptor("process_cpu_seconds", help, None, metric.metric_type())?)?;
+            encode(
+                &mut encoder,
+                "process_cpu_seconds",
+                "Total user and system CPU time in seconds",
+                ConstCounter::new(seconds),
+            )?;
         }
-        let violations = ConstCounter::new(stentor_invariants::violations());
         let help = "Number of violated internal invariants. Each one is a bug in Stentor; the log has details";
-        let kind = violations.metric_type();
-        violations.encode(encoder.encode_descriptor("stentor_violated_invariants", help, None, kind)?)?;
-        let (open, most) = (open_files(), max_files());
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        encode(&mut encoder, "stentor_violated_invariants", help, ConstCounter::new(stentor_invariants::violations()))?;
+        let open = open_files();
+        let most = number("/proc/self/limits", "Max open files");
+        let memory = |name| Some(number("/proc/self/status", name)? * 1024.0);
         for (name, help, value) in [
-            ("process_resident_memory_bytes", "Resident memory size in bytes", kib(&status, "VmRSS:")),
-            ("process_virtual_memory_bytes", "Virtual memory size in bytes", kib(&status, "VmSize:")),
+            ("process_resident_memory_bytes", "Resident memory size in bytes", memory("VmRSS:")),
+            ("process_virtual_memory_bytes", "Virtual memory size in bytes", memory("VmSize:")),
             ("process_open_fds", "Number of open file descriptors", open),
             ("process_max_fds", "Maximum number of open file descriptors", most),
             ("os_fd_used", "Same as process_open_fds, under etcd's name", open),
@@ -38,12 +40,15 @@ impl Collector for ProcessCollector {
             ("process_start_time_seconds", "Start time of the process in Unix seconds", start_seconds()),
         ] {
             if let Some(value) = value {
-                let metric = ConstGauge::new(value);
-                metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)?;
+                encode(&mut encoder, name, help, ConstGauge::new(value))?;
             }
         }
         Ok(())
     }
+}
+
+fn encode(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, metric: impl EncodeMetric) -> fmt::Result {
+    metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
 /// Returns a field of /proc/self/stat by its number in the manual, which starts at 1. The second field, the name of the
@@ -59,22 +64,22 @@ fn cpu_seconds() -> Option<f64> {
 }
 
 fn start_seconds() -> Option<f64> {
-    let stat = fs::read_to_string("/proc/stat").ok()?;
-    let boot: f64 = stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-    Some(boot + stat_field(22)? / TICKS_PER_SECOND)
+    Some(number("/proc/stat", "btime ")? + stat_field(22)? / TICKS_PER_SECOND)
 }
 
-fn kib(status: &str, name: &str) -> Option<f64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-    Some(line.split_whitespace().next()?.parse::<f64>().ok()? * 1024.0)
+/// Returns the number that follows `name` at the beginning of a line of a file.
+fn number(file: &str, name: &str) -> Option<f64> {
+    fs::read_to_string(file)
+        .ok()?
+        .lines()
+        .find_map(|line| line.strip_prefix(name))?
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
 }
 
 fn open_files() -> Option<f64> {
     // Reading the directory opens one descriptor, which is not counted.
     Some(fs::read_dir("/proc/self/fd").ok()?.count().saturating_sub(1) as f64)
-}
-
-fn max_files() -> Option<f64> {
-    let limits = fs::read_to_string("/proc/self/limits").ok()?;
-    limits.lines().find_map(|line| line.strip_prefix("Max open files"))?.split_whitespace().next()?.parse().ok()
 }

@@ -33,25 +33,16 @@ fn classic(open: &str) -> String {
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
             let suffix = if kind == "counter" && !BARE_COUNTERS.contains(&name) { "_total" } else { "" };
             if let Some(help) = help.take() {
-                push(&mut out, &["# HELP ", name, suffix, " ", help]);
+                out.extend(["# HELP ", name, suffix, " ", help, "\n"]);
             }
             let kind = if kind == "unknown" { "untyped" } else { kind };
-            push(&mut out, &["# TYPE ", name, suffix, " ", kind]);
-        } else if line.starts_with('#') {
-            continue;
-        } else {
-            match BARE_COUNTERS.iter().find_map(|name| line.strip_prefix(name)?.strip_prefix("_total")) {
-                Some(rest) => push(&mut out, &[&line[..line.len() - rest.len() - "_total".len()], rest]),
-                None => push(&mut out, &[line]),
+            out.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
+        } else if !line.starts_with('#') {
+            match line.split_once("_total") {
+                Some((name, rest)) if BARE_COUNTERS.contains(&name) => out.extend([name, rest, "\n"]),
+                _ => out.extend([line, "\n"]),
             }
         }
     }
     out
-}
-
-fn push(out: &mut String, parts: &[&str]) {
-    for part in parts {
-        out.push_str(part);
-    }
-    out.push('\n');
 }
