@@ -106,11 +106,13 @@ impl DataDir {
             self.restore_snapshot(&contents)?;
             contents = self.contents()?;
         }
+        // This precedes all writes below: a new file `member` or a new store would hide that the old one was lost.
         if let Some(fault) = contents.fault() {
             return Err(fault.into());
         }
         match contents.member {
             Found::RestoreNote => return Err(DataDirError::SnapshotMissing { path: self.path.clone() }),
+            // The file precedes the store, so that etcd refuses the directory as soon as it has data.
             Found::Missing if contents.is_new() => self.write(&MemberFile::default())?,
             Found::Missing => warn!("the file `member` is missing: writing it again if the store and the log agree"),
             _ => {}
@@ -254,10 +256,13 @@ impl DataDir {
         if !contents.has_store {
             let source = if is_untouched { &file } else { &taken };
             build(path, source, &restoring)?;
-            // The order matters: a store next to a snapshot with its original name is unrelated to it.
+            // Rename the snapshot first. After a crash, a store beside a snapshot with its original name is taken for
+            // unrelated data, and the start is refused as `Occupied`.
             durable::rename(source, &taken).map_err(failed)?;
             durable::rename(&restoring, &path.join(STORE)).map_err(failed)?;
         }
+        // Replace the note of `stentorctl snapshot restore` first: without a snapshot, it is refused as
+        // `SnapshotMissing`.
         self.write(&MemberFile::default())?;
         fs::remove_file(&taken).and_then(|()| durable::sync(path)).map_err(failed)
     }
@@ -358,6 +363,7 @@ fn build(path: &Path, source: &Path, restoring: &Path) -> Result<(), DataDirErro
     let store = Store::open_shared(engine.clone(), StoreOptions::default())?;
     begin_restored(&store, &restore).map_err(|cause| DataDirError::Restored { path: path.to_path_buf(), cause })?;
     drop(store);
+    // The engine has no log of its own, and the caller deletes the snapshot.
     engine.flush()?;
     info!(snapshot_revision = restored.header.revision, keys = restored.header.total_keys, "restored the snapshot");
     Ok(())

@@ -49,7 +49,9 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
     if parts.is_empty() && log_files.is_empty() && !moving.try_exists()? {
         return next.write(path).map(|()| None);
     }
+    // The folder comes first: while it exists, no start takes the remaining files for a new or an intact member.
     create_private(&moving)?;
+    // After an interruption, the folder has the original file, which the note below must not replace.
     if !moving.join(MEMBER_FILE).try_exists()? {
         unless_missing(fs::rename(path.join(MEMBER_FILE), moving.join(MEMBER_FILE)))?;
     }
@@ -61,10 +63,12 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
         moved => moved?,
     }
     let name = new_name();
+    // The folder in the data directory is renamed last, since only that one makes the next repair continue.
     for (directory, folder) in [(log, moving_log), (path, moving)] {
         unless_missing(fs::rename(folder, directory.join(&name)))?;
         sync(directory)?;
     }
+    // Only now is no old file left that a start could use.
     next.write(path)?;
     Ok(Some(path.join(name)))
 }
@@ -95,6 +99,7 @@ fn move_all(names: &[String], from: &Path, to: &Path) -> io::Result<()> {
         }
         fs::rename(from.join(name), target)?;
     }
+    // The new names are synced before the removal of the old ones, so that each file keeps at least one.
     sync(to)?;
     sync(from)
 }

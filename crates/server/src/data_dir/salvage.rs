@@ -143,10 +143,12 @@ pub(crate) fn salvage(config: &Config, is_forced: bool) -> Result<Option<Salvage
         Found::Valid(MemberFile { wal_dir: Some(recorded), .. }) => PathBuf::from(recorded),
         _ => config.data_dir.join(LOG),
     };
+    // Otherwise a forgotten --wal-dir would look like a lost log, and its writes would be given up.
     if !has_log(&config.wal_dir) && has_log(&recorded) {
         return Err(SalvageError::LogElsewhere(recorded.display().to_string()));
     }
     let directory = &DataDir::lock(&config.data_dir, &config.wal_dir)?;
+    // Look again under the lock. The checks above precede it, because locking creates the directories.
     let contents = directory.contents()?;
     let damage = contents.fault().iter().map(ToString::to_string).collect();
     Salvage { directory, contents, copies: Vec::new(), damage, damaged: Vec::new(), announced: BTreeSet::new() }
@@ -163,7 +165,9 @@ impl Salvage<'_> {
             reading => reading?,
         };
         let log = reading.as_ref().map(Reading::log);
+        // Opening a store and applying the log write to it, so only copies are opened.
         let candidates = self.copy_stores()?;
+        // Compare before the replay, which moves the stores to other positions than a start would find.
         if self.damage.is_empty() {
             self.damage.extend(self.mismatch(&candidates, log, config));
         }
@@ -175,6 +179,7 @@ impl Salvage<'_> {
                 self.replay(empty)?
             }
         };
+        // Only now is the data known to be intact, since the replay may find an unreadable entry.
         if self.damage.is_empty() {
             return Ok(None);
         }
@@ -182,12 +187,14 @@ impl Salvage<'_> {
             let is_own = |log: &Log| best.original.is_none() || best.log_id() == Some(log.id());
             log.is_some_and(|log| is_own(log) && log.last() == best.store.view().applied())
         };
+        // Mending is the last resort: unlike a replay, it may give a state that the cluster never had.
         if !best.as_ref().is_some_and(is_complete) {
             for original in std::mem::take(&mut self.damaged) {
                 // Of equal ones, this takes the last, which has lost nothing.
                 best = self.mend(original, config)?.into_iter().chain(best).max_by_key(|it| it.store.view().revision());
             }
         }
+        // This follows the replay, since the log may add or remove voters.
         let others = self.other_voters(best.as_ref());
         if !others.is_empty() && !is_forced {
             return Err(SalvageError::HasOthers(others));
@@ -374,6 +381,7 @@ impl Salvage<'_> {
                         return Err(SalvageError::Entry(error));
                     }
                     Err(_) => {
+                        // Later entries are not applied either, since their effect may depend on this one.
                         self.damage.push(format!("entry {} of the log is unreadable", position.index));
                         break 'replay;
                     }
@@ -426,6 +434,8 @@ impl Salvage<'_> {
         match view.members().get(member_id).filter(|_| view.is_relay()) {
             // A copy keeps the revisions of its source.
             Some(own) => store.fork(MemberRecord { is_learner: false, ..own.clone() }, ForkRecord::default())?,
+            // Clients may have seen revisions that are lost. The mark is in the store before that is in place, so no
+            // crash lets the member use these revisions again.
             None => store.require_new_lineage()?,
         }
         // A mended store lacks its history, and no bump will compact that of a copy.
@@ -437,12 +447,16 @@ impl Salvage<'_> {
         store.set_identity(&Identity { cluster_id, member_id, ..Identity::default() })?;
         store.flush()?;
         drop(store);
+        // This disk has damaged data before, so read the result back while the old files are still in place.
         drop(open_verified(&result)?);
 
         let DataDir { path, log_path, .. } = self.directory;
         let work = path.join(WORK);
+        // From here on, an error must not delete the result: the old files may have been moved already.
         self.copies.clear();
         let replace = || {
+            // Once the move has begun, the next attempt trusts each store in the folder. So the result must be durable,
+            // and the only one, before that.
             sync_store(&result)?;
             durable::sync(&work)?;
             for other in files::names(&work)?.iter().map(|name| work.join(name)).filter(|other| *other != result) {
@@ -452,6 +466,7 @@ impl Salvage<'_> {
                 MemberFile { damage: Some("a salvage was interrupted".to_owned()), ..MemberFile::default() };
             let aside = aside::set_aside(path, log_path, &interrupted)?;
             durable::rename(&result, &path.join(STORE))?;
+            // The note of damage goes last. Without it and without a store, the member would start as a new one.
             MemberFile::default().write(path).map(|()| aside)
         };
         Ok(replace().map_err(|cause| self.directory.failed(cause))?)

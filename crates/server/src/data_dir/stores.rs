@@ -101,6 +101,7 @@ pub(super) fn open(
         IfMissing::Fail => RocksDbEngine::open_existing(&present, &stores.options)?,
         IfMissing::Create => RocksDbEngine::open(&present, &stores.options)?,
     });
+    // Only a store that could be opened is recorded, so that a wrong guess doesn't become a fact.
     if !recorded(path).is_ok_and(|name| path.join(name) == present) {
         warn!(store = %present.display(), "the file {PRESENT} is missing or damaged: using the only store");
         record_current(path, &present)?;
@@ -208,6 +209,7 @@ impl Received for Stores {
         let directory = free.unwrap_or_else(|| self.path.join(RECEIVED));
         // The path is recorded before the directory exists, so that it is not deleted as unused.
         self.used.lock().candidate = Some(directory.clone());
+        // The mark precedes the first file of the engine. Otherwise a crash could leave half a store that looks whole.
         make_unfinished(&self.path, &directory).map_err(failed)?;
         self.begin_at(directory)
     }

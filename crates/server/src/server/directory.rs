@@ -67,6 +67,7 @@ impl Data for Directory {
         host: &Host,
         damage: &Failure,
     ) -> Result<Option<Joined>, Failure> {
+        // The repair locks the directory itself, which fails while this lock exists.
         self.of_raft = None;
         repair::rejoin(config, dialer, host, damage).await
     }
@@ -93,6 +94,7 @@ impl Data for Directory {
     }
 
     fn record(&self, node: &Node) -> bool {
+        // Recording would erase the note of a damaged store, and copy the members from it.
         let Some(directory) = self.of_raft.as_ref().filter(|_| node.integrity.damage().is_none()) else { return true };
         let recorded = directory.record(Ownership::of(node));
         recorded.inspect_err(|error| warn!(%error, "can't update the file `member`")).is_ok()

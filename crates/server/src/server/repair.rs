@@ -87,10 +87,12 @@ pub(super) async fn rejoin(
     damage: &Failure,
 ) -> Result<Option<Joined>, Failure> {
     let directory = lock_when_closed(config).await?;
+    // No member could replace the store. The storage of all of them may have failed for a moment, so read it again.
     if matches!(damage, Failure::Damaged(halt) if matches!(halt.damage(), Some(Damage::Unreplaced))) {
         return Ok(None);
     }
     let member = directory.ownership()?;
+    // This precedes the obstacles: their advice, such as a salvage, is wrong for the directory of another cluster.
     if let Some(member) = &member {
         ensure_same_cluster(config, dialer, member).await?;
     }
@@ -103,12 +105,16 @@ pub(super) async fn rejoin(
         // Otherwise a start at which no other member answers would take this member for a new one.
         directory.note_damage(damage)?;
     }
+    // The wait below may take any time, and a supervisor would end it if its probes got no answer.
     let metrics = Metrics::new(config.metrics);
     metrics.node.corruption.damaged.set(1);
     let clients = ClientSockets::bind(config).await?;
     let metrics_only = bind(&config.listen_metrics_urls).await?;
     let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), clients, metrics_only)?;
 
+    // Ask before moving any file. If no majority is intact, this damaged copy may be the best one that is left. The log
+    // also holds this member's votes and acknowledgements, which Raft needs on stable storage (figure 2 of its paper).
+    // They may be forgotten only once the others have committed a floor without this member.
     let joined = tokio::select! {
         joined = stentor_node::rejoin(&config.node, dialer, &remembered) => joined,
         never = explain_delay(config, host) => match never {},
@@ -125,12 +131,14 @@ pub(super) async fn rejoin(
              folders `damaged.*` in the data directory can be deleted"
         );
     }
+    // A member that keeps its log also keeps its damaged store, until `Stores::adopt` has a complete new one.
     if joined.kept_log.is_none()
         && let Some(folder) = directory.set_aside(&joined)?
     {
         warn!(folder = %folder.display(), "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \
              too, it may have writes that the cluster lacks");
     }
+    // The next attempt binds the same addresses.
     standby.stop().await;
     info!("starting again, to receive the data");
     Ok(Some(joined))

@@ -63,9 +63,13 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, metrics);
     let mut has_served = false;
     let serving = async {
+        // Probes and metrics come first, since the steps below wait for other members without a time limit.
         attach(&instance.clients, metrics_only, &for_metrics, &member.metrics_app(), client_tls.as_ref())?;
+        // Claim before listening to members. Until the file `member` has the ids, lost files may be taken for an
+        // interrupted first start, and created again without the votes and entries that they held.
         data.claim(&node)?;
         node.check_against_others().await?;
+        // The leader sends its entries to these sockets, so catching up needs them.
         attach(&instance.peers, peers, &for_members, &member.peer_app(), peer_tls.as_ref())?;
         let mut caught_up = pin!(node.leadership.caught_up());
         match timeout(config.wait_cluster_ready_timeout, &mut caught_up).await {
@@ -87,6 +91,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
         }
         data.record(&node);
         config.warn_about_quota(node.view().used_bytes());
+        // Clients come last: before it has caught up, the member may lack its lineage, or differ from the others.
         let clients = match clients {
             Either::Left(sockets) => sockets,
             Either::Right(standby) => {
@@ -126,6 +131,8 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     };
     host.state.send_replace(Lifecycle::Starting);
     if has_served {
+        // Both need the other members, so they precede the stop. Only the leader knows how much time leases have left,
+        // so it records that before it hands over.
         node.leases.checkpoint(HAND_OVER_TIME).await;
         node.leadership.hand_over(HAND_OVER_TIME).await;
         member.set_stopping().await;
@@ -141,6 +148,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     let is_listed = node.view().members().get(node.identity().member_id).is_some();
     let has_tried = !host.is_hurried.load(Ordering::Relaxed) || node.leadership.database_error().is_some();
     host.lacks_database.store(is_listed && has_tried, Ordering::Relaxed);
+    // This follows the stop, so that it includes what the last calls have found.
     data.note_damage(&node);
     match ended {
         // Unlike a discarded copy, this one could be promoted until now.

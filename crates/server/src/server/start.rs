@@ -77,6 +77,7 @@ pub(super) async fn start(
             }
         }
     }
+    // A repair calls the other members too, so this precedes it.
     if let Some(dialer) = tls::dialer(config)? {
         environment.dialer = dialer;
     }
@@ -93,6 +94,8 @@ pub(super) async fn start(
             Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
             joined => joined?,
         };
+        // Without a repair, the data is only checked again. Damage after a repair ends this run instead, unless it
+        // calls for a larger one.
         let is_check = joined.is_none();
         match attempt(config, data, &environment, host, joined).await {
             Err(failure) if failure.is_damage() && is_check => damage = failure,
@@ -116,6 +119,7 @@ async fn attempt(
     let connections = sockets::connections(config)?;
     // Addresses are bound before the data is opened, which may take longer, so that conflicts are reported early.
     let mut clients = ClientSockets::bind(config).await?;
+    // This precedes the start of the member, which announces its client URLs, and the sockets may be bound again.
     clients.note_ports(config);
     let mut metrics_only = bind(&config.listen_metrics_urls).await?;
     let peer_listener = host.peer_listener.lock().take();
@@ -127,7 +131,8 @@ async fn attempt(
 
     let (dialer, mut joined) = (&environment.dialer, rejoined);
     let mut is_new = joined.is_none() && data.is_new(config)?;
-    // The other members are asked first, so that a refused start leaves no files behind.
+    // The other members are asked first, so that a refused start leaves no files behind. Only they can tell a new
+    // member from one that has lost its disk, and that could vote twice in a term if it started as new.
     if is_new && config.initial_cluster_state == InitialClusterState::Auto {
         let standby =
             Standby::start(config, &metrics, NO_DATA, "waiting for the other members", clients, metrics_only)?;
@@ -145,6 +150,7 @@ async fn attempt(
     let Opened { storage, is_unclaimed, awaits_repair, is_detached } =
         match joined.as_ref().and_then(|joined| joined.kept_log) {
             Some(_) => {
+                // The intact log has all promises of this member, so it votes while it waits for a store.
                 let storage = data.open_log(config, Arc::new(MemoryEngine::open(&Disk::new())?))?;
                 Opened { storage, is_unclaimed: false, awaits_repair: true, is_detached: false }
             }
@@ -186,6 +192,7 @@ async fn attempt(
         instance = instance.map(|member, _| relay::attach(member, &requests, settings));
         relay = Some(requests);
     }
+    // The audit log is the outermost layer, so that it also records the calls that a relay forwards.
     if let Some(log) = audit_log {
         instance = instance.with_audit_log(log);
     }
