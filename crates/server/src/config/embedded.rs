@@ -154,7 +154,7 @@ fn advertisable(values: &Values, listen: &str, advertise: &str) -> Result<String
 
 #[cfg(test)]
 mod tests {
-    use super::super::flags::{Effect, FLAGS, Group};
+    use super::super::flags::{Effect, sections};
     use super::*;
 
     fn load(flags: &[&str]) -> Result<(Config, Vec<String>), ConfigError> {
@@ -218,8 +218,8 @@ mod tests {
                       --peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=a --listen-peer-urls=https://127.0.0.1:2 \
                       --audit-log=l --enable-log-rotation --stentor-snapshot-dir=s";
         let mut reported = Vec::new();
-        let of_other_kinds = [Group::Journal, Group::Relaying];
-        for flag in FLAGS.iter().filter(|flag| flag.effect == Effect::Acts && !of_other_kinds.contains(&flag.group)) {
+        let of_members = sections().filter(|(title, _)| !title.contains("PostgreSQL") && !title.contains("Relays"));
+        for flag in of_members.flat_map(|(_, flags)| *flags).filter(|flag| flag.effect == Effect::Acts) {
             let given = format!("--{}={}", flag.name, flag.default);
             let (_, warnings) = load(&[&*given].into_iter().chain(needed.split(' ')).collect::<Vec<_>>()).unwrap();
             reported.extend(warnings.iter().map(|_| flag.name));

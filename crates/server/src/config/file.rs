@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::error::{ConfigError, usage};
-use super::flags::{Flag, Group, Kind, did_you_mean, find, is_misspelled_own};
+use super::flags::{Flag, Kind, SECURITY, did_you_mean, find, is_misspelled_own};
 use super::values::Values;
 
 const CLIENT_TLS: &str = "client-transport-security";
@@ -80,7 +80,7 @@ fn flag_of(section: &str, key: &str) -> Option<&'static Flag> {
         ("", "experimental-snapshot-catch-up-entries") => "snapshot-catchup-entries".to_owned(),
         _ => key.to_owned(),
     };
-    find(&name).filter(|flag| section != CLIENT_TLS || flag.group == Group::Security)
+    find(&name).filter(|flag| section != CLIENT_TLS || SECURITY.contains(flag))
 }
 
 fn set(flag: &'static Flag, value: &Value, path: &str, values: &mut Values) -> Result<(), ConfigError> {

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::flags::{Effect, FLAGS, Group};
+use super::flags::{Effect, sections};
 
 /// Maximum length of a line.
 const WIDTH: usize = 100;
@@ -60,19 +60,17 @@ pub(crate) fn text() -> String {
          --version\n      Print the version\n  \
          --help, -h\n      Print this help\n",
     );
-    let mut group = None;
-    for flag in FLAGS {
-        if group != Some(flag.group) {
-            group = Some(flag.group);
-            let _ = write!(out, "\n{}:\n", title(flag.group));
+    for (title, flags) in sections() {
+        let _ = write!(out, "\n{title}:\n");
+        for flag in *flags {
+            let mark = match flag.effect {
+                Effect::Acts => "",
+                Effect::Ignored => " (no effect)",
+                Effect::Unsafe => " (not supported)",
+            };
+            let default = if flag.default.is_empty() { String::new() } else { format!(" '{}'", flag.default) };
+            let _ = writeln!(out, "  --{}{default}{mark}{}", flag.name, indented(flag.help));
         }
-        let mark = match flag.effect {
-            Effect::Acts => "",
-            Effect::Ignored => " (no effect)",
-            Effect::Unsafe => " (not supported)",
-        };
-        let default = if flag.default.is_empty() { String::new() } else { format!(" '{}'", flag.default) };
-        let _ = writeln!(out, "  --{}{default}{mark}{}", flag.name, indented(flag.help));
     }
     out
 }
@@ -92,21 +90,4 @@ fn indented(text: &str) -> String {
         length += word.len();
     }
     lines
-}
-
-pub(super) fn title(group: Group) -> &'static str {
-    match group {
-        Group::Member => "Member",
-        Group::Clustering => "Clustering",
-        Group::Security => "Security",
-        Group::Auth => "Authentication",
-        Group::Monitoring => "Monitoring",
-        Group::Logging => "Logging",
-        Group::Tracing => "Tracing",
-        Group::Features => "Features",
-        Group::Unsafe => "Unsafe",
-        Group::Journal => "On PostgreSQL",
-        Group::Relaying => "Relays, with `stentor relay`",
-        Group::Own => "Specific to Stentor",
-    }
 }

@@ -308,7 +308,7 @@ fn journald_output_falls_back_to_stderr() {
 #[test]
 fn every_flag_of_the_table_parses() {
     // An empty --journal is refused.
-    for flag in flags::FLAGS.iter().filter(|flag| flag.name != "config-file" && flag.group != flags::Group::Journal) {
+    for flag in flags::all().filter(|flag| flag.name != "config-file" && !flag.name.starts_with("journal")) {
         let mut args = vec![format!("--{}={}", flag.name, flag.default)];
         if flag.name == "listen-client-urls" {
             args.push("--advertise-client-urls=http://localhost:2379".into());
@@ -334,7 +334,7 @@ fn flags_override_stentor_and_etcd_variables() {
 
 #[test]
 fn own_flags_have_only_stentor_variables() {
-    assert!(flags::FLAGS.iter().all(|flag| !flag.name.starts_with("stentor")));
+    assert!(flags::all().all(|flag| !flag.name.starts_with("stentor")));
     assert!(run(&[], &[("STENTOR_AUDIT_LOG", "a")]).unwrap().0.audit.is_some());
     let (config, warnings) = run(&[], &[("ETCD_SNAPSHOT_DIR", "a")]).unwrap();
     assert!(config.snapshots.is_none());
@@ -509,7 +509,7 @@ fn version_and_help_take_precedence() {
     assert!(matches!(command(&["salvage", "-h"]), Command::Print(text) if text.contains("--force")));
     for args in [&["--help"][..], &["-h"], &["--name", "x", "-help"]] {
         let Command::Print(text) = command(args) else { panic!("no help for {args:?}") };
-        for flag in flags::FLAGS {
+        for flag in flags::all() {
             assert!(text.contains(&format!("--{}", flag.name)), "{} is missing", flag.name);
         }
     }

@@ -3,8 +3,7 @@
 use std::path::Path;
 
 use crate::config::args::{ETCD, variable};
-use crate::config::flags::{Effect, FLAGS, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL};
-use crate::config::help::title;
+use crate::config::flags::{Effect, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL, sections};
 
 const INTRODUCTION: &str = "\
 # Flags of the server
@@ -54,10 +53,10 @@ fn list<'a>(names: impl IntoIterator<Item = &'a &'a str>) -> String {
 #[test]
 fn the_reference_is_current() {
     let mut text = INTRODUCTION.to_owned();
-    for group in FLAGS.chunk_by(|a, b| a.group == b.group) {
-        text += &format!("\n## {}\n\n", title(group[0].group));
+    for (title, flags) in sections() {
+        text += &format!("\n## {title}\n\n");
         text += "| flag and variable | value | default | meaning |\n|---|---|---|---|\n";
-        text.extend(group.iter().map(row));
+        text.extend(flags.iter().map(row));
     }
     text += &format!(
         "\n## Feature gates\n\nThese gates of `--feature-gates` have an effect: {}. Any other is accepted with a warning.\n\
