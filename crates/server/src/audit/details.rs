@@ -304,7 +304,7 @@ impl Details {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use stentor_proto::authpb::Permission;
+    use stentor_proto::authpb::{Permission, permission};
     use stentor_proto::etcdserverpb::{
         Compare, LeaseGrantResponse, Member, MemberAddResponse, RequestOp, TxnResponse, request_op,
     };

@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn a_relay_keeps_its_copy_in_memory_or_apart_from_other_data() {
         let config = ok(&["relay", "--source=a:1"]);
-        assert!(&config.node.is_in_memory);
+        assert!(config.node.is_in_memory);
         assert_eq!(config.node.auto_compaction, AutoCompaction::UntilPromoted(HISTORY));
         let config = ok(&["relay", "--source=a:1", "--data-dir=/d", "--auto-compaction-retention=1h"]);
         assert_eq!(config.relay.unwrap().directory, Some("/d".into()));

@@ -211,12 +211,12 @@ pub(super) fn parse_duration(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::flags::FLAGS;
+    use super::super::flags;
     use super::*;
 
     #[test]
     fn every_default_parses_as_its_type() {
-        for flag in FLAGS {
+        for flag in flags::all() {
             assert_eq!(normalize(flag.kind, flag.default).as_deref(), Ok(flag.default), "--{}", flag.name);
             if flag.kind == Kind::Urls {
                 Values::default().urls(flag.name).unwrap();
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn every_size_and_time_takes_a_unit() {
-        for flag in FLAGS.iter().filter(|flag| matches!(flag.kind, Kind::Int | Kind::Uint)) {
+        for flag in flags::all().filter(|flag| matches!(flag.kind, Kind::Int | Kind::Uint)) {
             let words = ["bytes", "size", "time", "timeout", "interval", "ttl"];
             assert!(!flag.name.split('-').any(|word| words.contains(&word)), "--{}", flag.name);
         }
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn flag_names_are_unique() {
-        let mut names: Vec<_> = FLAGS.iter().map(|flag| flag.name).collect();
+        let mut names: Vec<_> = flags::all().map(|flag| flag.name).collect();
         names.sort_unstable();
         let rows = names.len();
         names.dedup();

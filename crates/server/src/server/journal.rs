@@ -36,9 +36,10 @@ pub(super) async fn open(
     }
     let storage = data.open_cache(config, damage.is_some()).await?;
     let received = storage.received.clone();
+    let attaching = attach(storage, journal.database(), &config.node, environment);
     let attached = tokio::select! {
         biased;
-        attached = attach(storage, journal.database(), &config.node, environment) => attached.map_err(MemberError::Node)?,
+        attached = attaching => attached.map_err(MemberError::Node)?,
         never = report_waiting(config, host) => match never {},
     };
     Ok(Origin::Journal { attached: Box::new(attached), received })

@@ -94,8 +94,8 @@ pub(super) async fn start(
             Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
             joined => joined?,
         };
-        // Without a repair, the data is only checked again. Damage after a repair ends this run instead, unless it
-        // calls for a larger one.
+        // Without a repair, the data is only checked again. Damage right after a repair ends this run, unless it calls
+        // for a larger repair.
         let is_check = joined.is_none();
         match attempt(config, data, &environment, host, joined).await {
             Err(failure) if failure.is_damage() && is_check => damage = failure,
