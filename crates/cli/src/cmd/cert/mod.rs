@@ -6,9 +6,8 @@ mod subject;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -289,7 +288,9 @@ fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
         fs::create_dir_all(dir)?;
         stentor_proto::durable::replace(&path, text.as_bytes(), mode)?;
         // The umask must not hide a certificate from the user of the server.
-        fs::set_permissions(&path, Permissions::from_mode(mode))
+        #[cfg(unix)]
+        fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(mode))?;
+        io::Result::Ok(())
     };
     write().map_err(|e| failed("write", &path, &e))
 }
