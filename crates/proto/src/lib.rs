@@ -11,6 +11,9 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod debug;
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod durable;
 mod duration;
 mod error;
 pub mod kv;

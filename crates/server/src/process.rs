@@ -18,11 +18,24 @@ pub use self::journal::journal;
 pub use self::salvage::salvage;
 use crate::config::Config;
 use crate::logging::{self, Logger};
-use crate::server::{Failure, Host, State, Threads};
+use crate::server::{Failure, Host, Lifecycle, Threads};
 use crate::{Error, Server, descriptors, private, systemd, version};
 
 /// Maximum time for tasks and blocking calls to end after the shutdown. Only a large read can take that long.
 const RUNTIME_STOP_TIME: Duration = Duration::from_millis(200);
+
+/// The text that a command prints, or why it has failed.
+pub type Outcome = Result<String, Box<dyn std::error::Error>>;
+
+/// Writes to standard output. `print!` would panic if the reader has gone.
+pub fn print(text: &str) {
+    let _ = std::io::stdout().write_all(text.as_bytes());
+}
+
+/// Reports a problem on standard error, which may be closed.
+pub fn complain(problem: impl std::fmt::Display) {
+    let _ = writeln!(std::io::stderr(), "stentor: {problem}");
+}
 
 /// Runs the server until SIGTERM or SIGINT. Returns status 0 after an orderly stop, and 1 if the server could not start
 /// or its disk has failed.
@@ -30,8 +43,7 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
     let log = match logging::init(&config.log) {
         Ok(log) => log,
         Err(error) => {
-            // The error can't be logged, and standard error may be missing too.
-            let _ = writeln!(std::io::stderr(), "stentor: can't open the log output: {error}");
+            complain(format!("can't open the log output: {error}"));
             return ExitCode::FAILURE;
         }
     };
@@ -43,7 +55,7 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
     info!(
         version = version::STENTOR_VERSION,
         etcd_version = version::ETCD_VERSION,
-        name = config.name,
+        name = config.node.name,
         data_dir = %config.data_dir.display(),
         journal = config.journal.as_ref().map(tracing::field::display),
         "starting"
@@ -83,16 +95,16 @@ async fn serve(config: &Config, log: &Logger) -> Result<(), Error> {
             }
             _ = timer.tick() => {
                 log.report_suppressed();
-                if matches!(*states.borrow(), State::Starting) {
+                if matches!(*states.borrow(), Lifecycle::Starting) {
                     systemd::extend_start(timer.period());
                 }
             }
             _ = states.changed() => match states.borrow_and_update().clone() {
-                State::Starting => {}
+                Lifecycle::Starting => {}
                 // `systemctl start` must not block on a member that waits for others, since it would end the member
                 // after a while.
-                State::Waiting | State::Serving => systemd::notify(NotifyState::Ready),
-                State::Ended(ended) => return ended,
+                Lifecycle::Waiting | Lifecycle::Serving => systemd::notify(NotifyState::Ready),
+                Lifecycle::Ended(ended) => return ended,
             },
         }
     };

@@ -58,29 +58,30 @@ pub(crate) fn routes(
     }
     let (local, reads, writes) = (|| node.local.clone(), || node.reads.clone(), || node.writes.clone());
     let diagnostics = Diagnostics::new(node, config, metrics);
-    let snapshot_sent = diagnostics.snapshot_sent_unix_ms.clone();
-    let maintenance = MaintenanceService::new(
-        local(),
-        reads(),
-        writes(),
-        node.leadership.clone(),
-        node.maintenance.clone(),
-        snapshot_sent,
-    );
+    let maintenance = MaintenanceService {
+        local: local(),
+        reads: reads(),
+        writes: writes(),
+        leadership: node.leadership.clone(),
+        maintenance: node.maintenance.clone(),
+        snapshot_sent_unix_ms: diagnostics.snapshot_sent_unix_ms.clone(),
+    };
     let relay = RelayService::new(node, hub.clone());
     let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
     let introspection = IntrospectionService::new(node, hub, diagnostics);
-    let mut routes = Routes::new(health);
-    routes = routes
+    let lease = LeaseService { local: local(), reads: reads(), leases: node.leases.clone(), stop: stop.clone() };
+    let cluster = ClusterService { local: local(), reads: reads(), membership: node.membership.clone() };
+    let auth = AuthService { local: local(), reads: reads(), accounts: node.accounts.clone() };
+    let routes = Routes::new(health)
         .add_service(limited!(RelayServer, relay))
         .add_service(limited!(IntrospectionServer, introspection))
         .add_service(limited!(HistoryServer, history))
-        .add_service(limited!(LeaseServer, LeaseService::new(local(), reads(), node.leases.clone(), stop.clone())))
-        .add_service(limited!(ClusterServer, ClusterService::new(local(), reads(), node.membership.clone())))
+        .add_service(limited!(LeaseServer, lease))
+        .add_service(limited!(ClusterServer, cluster))
         .add_service(limited!(MaintenanceServer, maintenance))
-        .add_service(limited!(AuthServer, AuthService::new(local(), reads(), node.accounts.clone())))
-        .add_service(limited!(LockServer, LockService::new(coordination.clone())))
-        .add_service(limited!(ElectionServer, ElectionService::new(coordination)))
+        .add_service(limited!(AuthServer, auth))
+        .add_service(limited!(LockServer, LockService(coordination.clone())))
+        .add_service(limited!(ElectionServer, ElectionService(coordination)))
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?);
     let generated = routes.into_axum_router().layer(map_response(hold_share));
@@ -100,16 +101,15 @@ mod tests {
 
     use super::*;
     use crate::config::{self, Command};
-    use crate::member::Member;
+    use crate::instance::Instance;
 
     #[tokio::test(start_paused = true)]
     async fn every_method_of_the_table_has_a_route() {
         let Command::Run { config, .. } = config::load([], []).unwrap() else { panic!("no flags mean to run") };
         let engine = Arc::new(MemoryEngine::open(&Disk::new()).unwrap());
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
-        let stop = CancellationToken::new();
-        let member = Member::start(engine, &config, environment, Metrics::new(config.metrics), &stop).unwrap();
-        let routes = member.routes.clone();
+        let instance = Instance::new(engine.into(), &config, environment).unwrap();
+        let routes = instance.member.routes.clone();
         let is_routed = async |path: &str| {
             let request = Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();
             let response = routes.clone().into_axum_router().oneshot(request).await.unwrap();
@@ -121,7 +121,6 @@ mod tests {
         for method in METHODS {
             assert!(is_routed(method.path).await, "{} has no route", method.path);
         }
-        stop.cancel();
-        member.ended().await;
+        instance.stop_within(std::time::Duration::ZERO).await;
     }
 }

@@ -1,20 +1,21 @@
 //! Builds a validated [`Config`] from the given values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use stentor_history::Retention;
 use stentor_node::{AutoCompaction, Quota};
 use stentor_transport::{Keepalive, Url};
+use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::is_same_address;
-use super::error::ConfigError;
-use super::flags::Effect;
+use super::error::{ConfigError, refused, usage};
+use super::flags::{self, Effect};
 use super::gates::Gates;
 use super::values::{Values, list, parse_bool, parse_duration};
 use super::{
-    Config, InitialClusterState, LogConfig, LogFormat, LogLevel, LogOutput, MetricsLevel, access, audit, corruption,
+    Config, InitialClusterState, LogConfig, LogFormat, LogOutput, MetricsLevel, access, audit, corruption,
     log_rotation, memory, snapshots, tls, tokens,
 };
 
@@ -31,8 +32,7 @@ const ELECTION_PER_HEARTBEAT: u64 = 5;
 
 pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
     refuse_unsafe(values)?;
-    warn_ignored(values, warnings);
-    warn_unsafe(values, warnings);
+    warn(values, warnings);
     let name = values.text("name").to_owned();
     let (data_dir, wal_dir) = directories(values);
     let election_timeout = election_timeout(values)?;
@@ -45,7 +45,47 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
     let has_client_certificates = client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
     let snapshots = snapshots::snapshots(values, &data_dir, &wal_dir)?;
     let gates = Gates::read(values, warnings)?;
+    let audit = audit::audit(values)?;
+    let node = stentor_node::Settings {
+        is_in_memory: false,
+        advertise_client_urls: values.urls("advertise-client-urls")?,
+        initial_advertise_peer_urls: initial_cluster.get(&name).cloned().unwrap_or_default(),
+        initial_cluster,
+        initial_cluster_token: values.text("initial-cluster-token").to_owned(),
+        cluster_id: id(values, "stentor-cluster-id")?,
+        member_id: id(values, "stentor-member-id")?,
+        force_new_cluster: values.bool("force-new-cluster"),
+        supported_version: stentor_state::version::SUPPORTED,
+        strict_reconfig_check: values.bool("strict-reconfig-check"),
+        max_learners: u32::try_from(values.uint("max-learners")).unwrap_or(u32::MAX),
+        election_timeout,
+        heartbeat_interval: Duration::from_millis(values.uint("heartbeat-interval")),
+        snapshot_count: values.uint("snapshot-count"),
+        snapshot_catchup_entries: values.uint("snapshot-catchup-entries"),
+        keeps_log: values.bool("stentor-keep-log"),
+        quota: match values.text("quota-backend-bytes").parse::<i64>().unwrap_or(0) {
+            0 => Quota::Bytes(DEFAULT_QUOTA_BYTES),
+            bytes => u64::try_from(bytes).map_or(Quota::Unlimited, Quota::Bytes),
+        },
+        max_txn_ops: bounded(values, "max-txn-ops")?,
+        max_request_bytes: bounded(values, "max-request-bytes")?,
+        max_answer_bytes: memory_size(values, "stentor-max-answer-bytes", memory::ANSWERS)? as u64,
+        cache_bytes: memory_size(values, "stentor-cache-bytes", memory::CACHES)?,
+        auto_compaction: auto_compaction(values)?,
+        history_retention: history_retention(values)?,
+        records_users: audit.is_some(),
+        compaction_batch_limit: bounded(values, "compaction-batch-limit")?,
+        compaction_sleep_interval: values.duration("compaction-sleep-interval"),
+        corruption_checks: corruption::checks(values, &gates)?,
+        lease_checkpoints: gates.lease_checkpoints(values, warnings)?,
+        tokens: tokens::tokens(values, warnings)?,
+        bcrypt_cost: tokens::bcrypt_cost(values)?,
+        warning_apply_duration: values.duration("warning-apply-duration"),
+        unsafe_no_fsync: values.bool("unsafe-no-fsync"),
+        name,
+    };
     Ok(Config {
+        node,
         data_dir,
         wal_dir,
         listen_client_urls,
@@ -56,17 +96,9 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         console: values.bool("ui").then(|| stentor_console::Settings { is_writable: values.bool("ui-write") }),
         client_tls,
         peer_tls,
-        advertise_client_urls: values.urls("advertise-client-urls")?,
         listen_peer_urls,
         listens_for_peers: values.is_given("listen-peer-urls"),
-        initial_advertise_peer_urls: initial_cluster.get(&name).cloned().unwrap_or_default(),
-        initial_cluster,
-        force_new_cluster: values.bool("force-new-cluster"),
-        supported_version: stentor_state::version::SUPPORTED,
-        initial_cluster_token: values.text("initial-cluster-token").to_owned(),
-        strict_reconfig_check: values.bool("strict-reconfig-check"),
         learner_serves: values.bool("stentor-learner-serves"),
-        max_learners: u32::try_from(values.uint("max-learners")).unwrap_or(u32::MAX),
         initial_cluster_state: choice(
             values,
             "initial-cluster-state",
@@ -76,49 +108,22 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
                 ("auto", InitialClusterState::Auto),
             ],
         )?,
-        cluster_id: id(values, "stentor-cluster-id")?,
-        member_id: id(values, "stentor-member-id")?,
-        election_timeout,
-        heartbeat_interval: Duration::from_millis(values.uint("heartbeat-interval")),
         wait_cluster_ready_timeout: values.duration("experimental-wait-cluster-ready-timeout"),
-        snapshot_count: values.uint("snapshot-count"),
-        snapshot_catchup_entries: values.uint("snapshot-catchup-entries"),
-        keeps_log: values.bool("stentor-keep-log"),
-        quota: match values.int("quota-backend-bytes") {
-            0 => Quota::Bytes(DEFAULT_QUOTA_BYTES),
-            bytes => u64::try_from(bytes).map_or(Quota::Unlimited, Quota::Bytes),
-        },
-        max_txn_ops: bounded(values, "max-txn-ops")?,
-        max_request_bytes: bounded(values, "max-request-bytes")?,
-        cache_bytes: memory_size(values, "stentor-cache-bytes", memory::CACHES)?,
-        max_answer_bytes: memory_size(values, "stentor-max-answer-bytes", memory::ANSWERS)? as u64,
         max_buffer_bytes: memory_size(values, "stentor-max-buffer-bytes", memory::BUFFERS)?,
         max_concurrent_streams: bounded(values, "max-concurrent-streams")?,
         keepalive: keepalive(values),
-        auto_compaction: auto_compaction(values)?,
-        history_retention: history_retention(values)?,
         snapshots,
         prefix_metrics: Some(values.text("prefix-metrics").to_owned()).filter(|prefix| !prefix.is_empty()),
         watch_progress_notify_interval: progress_interval(values, warnings),
         slow_watcher_time: values.duration("stentor-slow-watcher-time"),
-        compaction_batch_limit: bounded(values, "compaction-batch-limit")?,
-        compaction_sleep_interval: values.duration("compaction-sleep-interval"),
-        corruption_checks: corruption::checks(values, &gates)?,
-        lease_checkpoints: gates.lease_checkpoints(values, warnings)?,
-        tokens: tokens::tokens(values, warnings)?,
-        bcrypt_cost: tokens::bcrypt_cost(values)?,
-        warning_apply_duration: values.duration("warning-apply-duration"),
         warning_unary_request_duration: values.duration("warning-unary-request-duration"),
         metrics: choice(values, "metrics", &[("basic", MetricsLevel::Basic), ("extensive", MetricsLevel::Extensive)])?,
         log: LogConfig::default(),
-        audit: audit::audit(values)?,
-        records_users: false,
-        unsafe_no_fsync: values.bool("unsafe-no-fsync"),
+        audit,
         read_only_after_disk_failure: values.bool("stentor-read-only-after-disk-failure"),
         auto_repair: values.bool("stentor-auto-repair"),
         relay: None,
         journal: None,
-        name,
     })
 }
 
@@ -132,7 +137,7 @@ pub(super) fn directories(values: &Values) -> (PathBuf, PathBuf) {
 fn history_retention(values: &Values) -> Result<Option<Retention>, ConfigError> {
     let (age, quota_bytes) = (values.duration("history-retention"), values.uint("history-quota-bytes"));
     if !age.is_zero() && quota_bytes == 0 {
-        return Err(ConfigError::Usage("--history-quota-bytes must be above 0".into()));
+        return Err(usage!("--history-quota-bytes must be above 0"));
     }
     Ok((!age.is_zero()).then_some(Retention { age, quota_bytes }))
 }
@@ -142,22 +147,19 @@ fn refuse_unsafe(values: &Values) -> Result<(), ConfigError> {
         // YAML reads `proxy: off` as false.
         let asks = !text.is_empty() && text != flag.default && parse_bool(text) != Some(false);
         if asks {
-            return Err(ConfigError::Refused(format!(
+            return Err(refused!(
                 "--{} is not supported, and ignoring it would be unsafe: remove it to start without this feature",
                 flag.name
-            )));
+            ));
         }
     }
     Ok(())
 }
 
-fn warn_ignored(values: &Values, warnings: &mut Vec<String>) {
+/// Adds warnings about settings that have no effect, or put data or the quorum at risk.
+fn warn(values: &Values, warnings: &mut Vec<String>) {
     let ignored = values.given_with(Effect::Ignored);
     warnings.extend(ignored.map(|(flag, _)| format!("--{} has no effect in this version", flag.name)));
-}
-
-/// Adds warnings about settings that put data or the quorum at risk.
-fn warn_unsafe(values: &Values, warnings: &mut Vec<String>) {
     if values.bool("unsafe-no-fsync") {
         warnings.push("--unsafe-no-fsync: acknowledged writes are lost if the machine fails".into());
     }
@@ -173,38 +175,30 @@ fn election_timeout(values: &Values) -> Result<Duration, ConfigError> {
     let heartbeat = values.uint("heartbeat-interval");
     let election = values.uint("election-timeout");
     if heartbeat == 0 || election == 0 {
-        return Err(ConfigError::Usage("--heartbeat-interval and --election-timeout must be greater than 0".into()));
+        return Err(usage!("--heartbeat-interval and --election-timeout must be greater than 0"));
     }
     if heartbeat.saturating_mul(ELECTION_PER_HEARTBEAT) > election {
-        return Err(ConfigError::Usage(format!(
+        return Err(usage!(
             "--election-timeout ({election} ms) must be at least {ELECTION_PER_HEARTBEAT} times --heartbeat-interval \
              ({heartbeat} ms)"
-        )));
+        ));
     }
     if election > MAX_ELECTION_MILLIS {
-        return Err(ConfigError::Usage(format!(
-            "--election-timeout ({election} ms) must be at most {MAX_ELECTION_MILLIS} ms"
-        )));
+        return Err(usage!("--election-timeout ({election} ms) must be at most {MAX_ELECTION_MILLIS} ms"));
     }
     Ok(Duration::from_millis(election))
 }
 
 fn listen_client_urls(values: &Values) -> Result<Vec<Url>, ConfigError> {
     if values.is_given("listen-client-urls") && !values.is_given("advertise-client-urls") {
-        return Err(ConfigError::Usage(
-            "--advertise-client-urls is required when --listen-client-urls is set explicitly".into(),
-        ));
+        return Err(usage!("--advertise-client-urls is required when --listen-client-urls is set explicitly"));
     }
     let urls = values.listen_urls("listen-client-urls")?;
     if urls.is_empty() && !values.is_embedded {
-        return Err(ConfigError::Usage(
-            "--listen-client-urls is empty: set it to a URL such as http://0.0.0.0:2379".into(),
-        ));
+        return Err(usage!("--listen-client-urls is empty: set it to a URL such as http://0.0.0.0:2379"));
     }
     if values.urls("advertise-client-urls")?.is_empty() {
-        return Err(ConfigError::Usage(
-            "--advertise-client-urls is empty: set it to a URL such as http://HOST:2379".into(),
-        ));
+        return Err(usage!("--advertise-client-urls is empty: set it to a URL such as http://HOST:2379"));
     }
     Ok(urls)
 }
@@ -214,9 +208,9 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for item in list(values.text("initial-cluster")) {
         let Some((member, url)) = item.split_once('=') else {
-            return Err(ConfigError::Usage(format!("--initial-cluster: {item:?} is not in the form NAME=URL")));
+            return Err(usage!("--initial-cluster: {item:?} is not in the form NAME=URL"));
         };
-        let url = Url::parse_peer(url).map_err(|why| ConfigError::Usage(format!("--initial-cluster: {url} {why}")))?;
+        let url = Url::parse_peer(url).map_err(|why| usage!("--initial-cluster: {url} {why}"))?;
         members.entry(member.to_owned()).or_default().push(url);
     }
     let peers = values.peer_urls("initial-advertise-peer-urls")?;
@@ -224,9 +218,7 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
         return Ok([(name.to_owned(), peers)].into());
     }
     let Some(own) = members.get(name) else {
-        return Err(ConfigError::Usage(format!(
-            "--initial-cluster does not name this member: add {name}=URL, or correct --name"
-        )));
+        return Err(usage!("--initial-cluster does not name this member: add {name}=URL, or correct --name"));
     };
     // A name that can't be resolved yet is no reason to refuse, since only the URLs in --initial-cluster are used.
     let cover = |these: &[Url], those: &[Url]| {
@@ -235,17 +227,16 @@ fn initial_cluster(values: &Values, name: &str) -> Result<BTreeMap<String, Vec<U
             .all(|that| these.contains(that) || these.iter().any(|this| is_same_address(this, that).unwrap_or(true)))
     };
     if values.is_given("initial-advertise-peer-urls") && !(cover(own, &peers) && cover(&peers, own)) {
-        return Err(ConfigError::Usage(format!(
+        return Err(usage!(
             "--initial-cluster has {} for {name}, --initial-advertise-peer-urls has {}: they must be the same, or \
              resolve to the same addresses",
             own.iter().map(Url::as_str).collect::<Vec<_>>().join(","),
             values.text("initial-advertise-peer-urls")
-        )));
+        ));
     }
-    let mut all: Vec<_> = members.values().flatten().map(Url::as_str).collect();
-    all.sort_unstable();
-    if let Some([url, _]) = all.windows(2).find_map(|pair| <&[_; 2]>::try_from(pair).ok().filter(|[a, b]| a == b)) {
-        return Err(ConfigError::Usage(format!("--initial-cluster contains {url} twice")));
+    let mut seen = BTreeSet::new();
+    if let Some(url) = members.values().flatten().find(|url| !seen.insert(url.as_str())) {
+        return Err(usage!("--initial-cluster contains {url} twice"));
     }
     Ok(members)
 }
@@ -267,12 +258,12 @@ fn auto_compaction(values: &Values) -> Result<AutoCompaction, ConfigError> {
         "" => "0",
         text => text,
     };
-    let bad = |want: &str| ConfigError::Usage(format!("--auto-compaction-retention: {text:?} is not {want}"));
+    let bad = |want: &str| usage!("--auto-compaction-retention: {text:?} is not {want}");
     match values.text("auto-compaction-mode") {
         "revision" => match text.parse::<i64>() {
             Ok(0) => Ok(AutoCompaction::Off),
-            Ok(count) => u64::try_from(count).map(AutoCompaction::Revisions).map_err(|_| bad("a number of revisions")),
-            Err(_) => Err(bad("a number of revisions")),
+            Ok(count @ 1..) => Ok(AutoCompaction::Revisions(count as u64)),
+            _ => Err(bad("a number of revisions")),
         },
         "periodic" | "" => {
             let kept = match text.parse::<u64>() {
@@ -285,7 +276,7 @@ fn auto_compaction(values: &Values) -> Result<AutoCompaction, ConfigError> {
                 None => Err(bad("a duration such as 5m, or a number of hours")),
             }
         }
-        other => Err(ConfigError::Usage(format!("--auto-compaction-mode: {other:?} is neither periodic nor revision"))),
+        other => Err(usage!("--auto-compaction-mode: {other:?} is neither periodic nor revision")),
     }
 }
 
@@ -315,25 +306,22 @@ pub(super) fn log(values: &Values, warnings: &mut Vec<String>) -> Result<LogConf
         })
         .collect();
     let rotation = log_rotation::read(values)?;
-    let has_file =
-        values.path("audit-log").is_some() || outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
+    let has_file = values.has("audit-log") || outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
     if rotation.is_some() && !has_file {
-        return Err(ConfigError::Usage(
-            "--enable-log-rotation needs a log file: add one to --log-outputs, or set --audit-log".into(),
-        ));
+        return Err(usage!("--enable-log-rotation needs a log file: add one to --log-outputs, or set --audit-log"));
     }
     Ok(LogConfig {
         level: choice(
             values,
             "log-level",
             &[
-                ("debug", LogLevel::Debug),
-                ("info", LogLevel::Info),
-                ("warn", LogLevel::Warn),
-                ("error", LogLevel::Error),
-                ("dpanic", LogLevel::Error),
-                ("panic", LogLevel::Error),
-                ("fatal", LogLevel::Error),
+                ("debug", LevelFilter::DEBUG),
+                ("info", LevelFilter::INFO),
+                ("warn", LevelFilter::WARN),
+                ("error", LevelFilter::ERROR),
+                ("dpanic", LevelFilter::ERROR),
+                ("panic", LevelFilter::ERROR),
+                ("fatal", LevelFilter::ERROR),
             ],
         )?,
         format: choice(values, "log-format", &[("json", LogFormat::Json), ("console", LogFormat::Console)])?,
@@ -344,12 +332,10 @@ pub(super) fn log(values: &Values, warnings: &mut Vec<String>) -> Result<LogConf
 
 /// Parses one of a fixed set of words. An empty value selects the default.
 fn choice<T: Copy>(values: &Values, name: &str, words: &[(&str, T)]) -> Result<T, ConfigError> {
-    let given = values.text(name);
-    let defaults = Values::default();
-    let text = if given.is_empty() { defaults.text(name) } else { given };
+    let text = if values.has(name) { values.text(name) } else { flags::default(name) };
     words.iter().find(|(word, _)| *word == text).map(|(_, value)| *value).ok_or_else(|| {
         let known: Vec<_> = words.iter().map(|(word, _)| *word).collect();
-        ConfigError::Usage(format!("--{name}: {text:?} is not one of {}", known.join(", ")))
+        usage!("--{name}: {text:?} is not one of {}", known.join(", "))
     })
 }
 
@@ -358,7 +344,7 @@ fn bounded<T: TryFrom<u64>>(values: &Values, name: &str) -> Result<T, ConfigErro
     let number = values.uint(name);
     match T::try_from(number) {
         Ok(fits) if number > 0 => Ok(fits),
-        _ => Err(ConfigError::Usage(format!("--{name}: {number} is out of range"))),
+        _ => Err(usage!("--{name}: {number} is out of range")),
     }
 }
 
@@ -382,8 +368,8 @@ fn id(values: &Values, name: &str) -> Result<Option<u64>, ConfigError> {
     };
     match parsed {
         Ok(id) if id != 0 => Ok(Some(id)),
-        _ => Err(ConfigError::Usage(format!(
+        _ => Err(usage!(
             "--{name}: {text:?} is not a valid ID: use a decimal number, or 0x and hexadecimal digits, greater than 0"
-        ))),
+        )),
     }
 }

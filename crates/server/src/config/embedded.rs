@@ -4,15 +4,14 @@
 //! logger, can't have an effect, and is reported.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::net::SocketAddr;
 
 use stentor_transport::Url;
 use stentor_transport::tls_config::OwnCertificate;
 
 use super::args::{Asked, read_args};
-use super::error::ConfigError;
-use super::values::{Values, list};
+use super::error::{ConfigError, usage};
+use super::values::{Values, is_everywhere, list};
 use super::{Config, bootstrap, build, cert_dir, file, journal, relay, secrets};
 
 /// The client URL of a member without sockets. It needs one, since that tells the others that it has started before.
@@ -45,13 +44,11 @@ impl Embedding {
         self.read_flags(&mut values)?;
         let path = values.text("config-file").to_owned();
         if !path.is_empty() {
-            let text = std::fs::read_to_string(&path)
-                .map_err(|error| usage(&format!("can't read the configuration file {path}: {error}")))?;
-            warnings = file::read_file(&text, &path, &mut values)?;
+            warnings = file::read_file(&path, &mut values)?;
             self.read_flags(&mut values)?;
         }
         self.check_place(&values)?;
-        let is_relay = !values.text("source").is_empty();
+        let is_relay = values.has("source");
         peer_address.map_or(Ok(()), |address| use_peer_socket(&mut values, address))?;
         journal::check_flags(&values, is_relay)?;
         cert_dir::derive(&mut values, is_relay)?;
@@ -62,27 +59,26 @@ impl Embedding {
         }
         let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
         let mut config = journal::journal(&values, &|_| None, config)?;
-        if config.initial_cluster.values().flatten().any(|url| url.port() == 0) {
-            return Err(usage(
-                "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`",
+        if config.node.initial_cluster.values().flatten().any(|url| url.port() == 0) {
+            return Err(usage!(
+                "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`"
             ));
         }
-        let clients = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
         let sides = [
-            (&config.client_tls, clients.into_iter().flatten().any(Url::is_secure), "clients"),
+            (&config.client_tls, config.client_listeners().any(Url::is_secure), "clients"),
             (&config.peer_tls, config.listen_peer_urls.iter().any(Url::is_secure), "members"),
         ];
         for (tls, is_used, side) in sides {
             let Some(tls) = tls else { continue };
             if self.is_in_memory && matches!(tls.certificate, OwnCertificate::SelfSigned { .. }) {
-                return Err(usage("--auto-tls and --peer-auto-tls keep their certificates on disk: use `data_dir`"));
+                return Err(usage!("--auto-tls and --peer-auto-tls keep their certificates on disk: use `data_dir`"));
             }
             if !is_used {
                 warnings.push(format!("the certificates for {side} have no effect without an https:// URL"));
             }
         }
         if self.is_in_memory {
-            config.data_dir = PathBuf::new();
+            config.keep_in_memory();
         }
         warnings.extend(values.unread().map(|name| format!("--{name} has no effect in this server")));
         Ok((config, warnings))
@@ -91,18 +87,17 @@ impl Embedding {
     fn read_flags(&self, values: &mut Values) -> Result<(), ConfigError> {
         self.flags.iter().try_for_each(|flags| match read_args(flags, values)? {
             Asked::Run => Ok(()),
-            _ => Err(usage(&format!("{flags:?} don't start a server"))),
+            _ => Err(usage!("{flags:?} don't start a server")),
         })
     }
 
     fn check_place(&self, values: &Values) -> Result<(), ConfigError> {
-        let has = |flag| values.path(flag).is_some();
         match self.is_in_memory {
-            true if has("data-dir") || has("wal-dir") => {
-                Err(usage("a server in memory has no --data-dir and no --wal-dir: remove them"))
+            true if values.has("data-dir") || values.has("wal-dir") => {
+                Err(usage!("a server in memory has no --data-dir and no --wal-dir: remove them"))
             }
-            false if !has("data-dir") && !has("journal") => {
-                Err(usage("the server needs a place for its data: call `data_dir` or `in_memory`"))
+            false if !values.has("data-dir") && !values.has("journal") => {
+                Err(usage!("the server needs a place for its data: call `data_dir` or `in_memory`"))
             }
             _ => Ok(()),
         }
@@ -129,9 +124,9 @@ fn own_peer_urls(values: &Values) -> String {
 
 fn use_peer_socket(values: &mut Values, address: SocketAddr) -> Result<(), ConfigError> {
     if values.is_given("listen-peer-urls") {
-        return Err(usage("`peer_listener` and --listen-peer-urls can't be combined: remove one of them"));
+        return Err(usage!("`peer_listener` and --listen-peer-urls can't be combined: remove one of them"));
     }
-    let is_secure = values.path("stentor-cert-dir").is_some() || own_peer_urls(values).starts_with("https://");
+    let is_secure = values.has("stentor-cert-dir") || own_peer_urls(values).starts_with("https://");
     values.derive("listen-peer-urls", &format!("{}://{address}", if is_secure { "https" } else { "http" }));
     Ok(())
 }
@@ -140,7 +135,7 @@ fn use_peer_socket(values: &mut Values, address: SocketAddr) -> Result<(), Confi
 fn derive_peer_urls(values: &mut Values) -> Result<(), ConfigError> {
     let own = own_peer_urls(values);
     values.derive("listen-peer-urls", &own);
-    if own.is_empty() && !values.text("listen-peer-urls").is_empty() {
+    if own.is_empty() && values.has("listen-peer-urls") {
         let urls = advertisable(values, "listen-peer-urls", "initial-advertise-peer-urls")?;
         values.derive("initial-advertise-peer-urls", &urls);
     }
@@ -149,25 +144,17 @@ fn derive_peer_urls(values: &mut Values) -> Result<(), ConfigError> {
 
 /// Returns the URLs of the flag `listen`. Fails if others can't connect to them, unless `advertise` is given.
 fn advertisable(values: &Values, listen: &str, advertise: &str) -> Result<String, ConfigError> {
-    let is_everywhere = |url: &Url| {
-        url.socket().is_none()
-            && (url.host().is_empty() || url.host().parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()))
-    };
     match values.listen_urls(listen)?.into_iter().find(is_everywhere) {
         Some(url) if !values.is_given(advertise) => {
-            Err(usage(&format!("others can't connect to {url}: set --{advertise} to an address of this machine")))
+            Err(usage!("others can't connect to {url}: set --{advertise} to an address of this machine"))
         }
         _ => Ok(values.text(listen).to_owned()),
     }
 }
 
-fn usage(message: &str) -> ConfigError {
-    ConfigError::Usage(message.to_owned())
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::flags::{Effect, FLAGS, Group};
+    use super::super::flags::{Effect, sections};
     use super::*;
 
     fn load(flags: &[&str]) -> Result<(Config, Vec<String>), ConfigError> {
@@ -181,8 +168,8 @@ mod tests {
     #[test]
     fn an_embedded_server_has_no_sockets_by_default() {
         let (config, warnings) = load(&[]).unwrap();
-        assert!(config.is_in_memory() && config.listen_client_urls.is_empty() && config.listen_peer_urls.is_empty());
-        assert_eq!((texts(&config.advertise_client_urls), warnings), (vec![NOWHERE], vec![]));
+        assert!(config.node.is_in_memory && config.listen_client_urls.is_empty() && config.listen_peer_urls.is_empty());
+        assert_eq!((texts(&config.node.advertise_client_urls), warnings), (vec![NOWHERE], vec![]));
     }
 
     #[test]
@@ -191,8 +178,8 @@ mod tests {
         assert_eq!(texts(&config.listen_peer_urls), ["http://10.0.0.1:1"]);
         let (config, _) =
             load(&["--listen-peer-urls=http://10.0.0.1:1", "--listen-client-urls=http://[::1]:2"]).unwrap();
-        assert_eq!(texts(&config.initial_advertise_peer_urls), ["http://10.0.0.1:1"]);
-        assert_eq!(texts(&config.advertise_client_urls), ["http://[::1]:2"]);
+        assert_eq!(texts(&config.node.initial_advertise_peer_urls), ["http://10.0.0.1:1"]);
+        assert_eq!(texts(&config.node.advertise_client_urls), ["http://[::1]:2"]);
     }
 
     #[test]
@@ -231,8 +218,8 @@ mod tests {
                       --peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=a --listen-peer-urls=https://127.0.0.1:2 \
                       --audit-log=l --enable-log-rotation --stentor-snapshot-dir=s";
         let mut reported = Vec::new();
-        let of_other_kinds = [Group::Journal, Group::Relaying];
-        for flag in FLAGS.iter().filter(|flag| flag.effect == Effect::Acts && !of_other_kinds.contains(&flag.group)) {
+        let of_members = sections().filter(|(title, _)| !title.contains("PostgreSQL") && !title.contains("Relays"));
+        for flag in of_members.flat_map(|(_, flags)| *flags).filter(|flag| flag.effect == Effect::Acts) {
             let given = format!("--{}={}", flag.name, flag.default);
             let (_, warnings) = load(&[&*given].into_iter().chain(needed.split(' ')).collect::<Vec<_>>()).unwrap();
             reported.extend(warnings.iter().map(|_| flag.name));
@@ -245,6 +232,6 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "name: a\nmax-txn-ops: 7\n").unwrap();
         let (config, warnings) = load(&["--name=b", &format!("--config-file={}", file.path().display())]).unwrap();
-        assert_eq!((&*config.name, config.max_txn_ops, warnings), ("b", 7, vec![]));
+        assert_eq!((&*config.node.name, config.node.max_txn_ops, warnings), ("b", 7, vec![]));
     }
 }

@@ -22,8 +22,6 @@ mod log_rotation;
 mod memory;
 mod node;
 mod quota;
-#[cfg(test)]
-mod reference;
 pub(crate) mod relay;
 mod secrets;
 mod snapshots;
@@ -35,9 +33,8 @@ mod tokens;
 mod transport;
 mod values;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -48,12 +45,12 @@ pub(crate) use memory::default_cache_bytes;
 pub use relay::RelayConfig;
 pub use snapshots::SnapshotConfig;
 
-use stentor_history::Retention;
-use stentor_node::{AutoCompaction, CorruptionChecks, Quota, TokenKind};
 use stentor_transport::tls_config::TlsConfig;
 use stentor_transport::{BrowserRules, Keepalive, Url};
+use tracing::level_filters::LevelFilter;
 
 use args::Asked;
+use error::usage;
 use values::Values;
 
 /// Action to take after parsing the command line.
@@ -92,10 +89,8 @@ pub enum Command {
         /// The database, and the name of the cluster.
         journal: JournalConfig,
     },
-    /// Print the version and exit with status 0.
-    Version,
     /// Print this text and exit with status 0.
-    Help(String),
+    Print(String),
 }
 
 /// The commands of `stentor journal`.
@@ -118,8 +113,8 @@ pub enum JournalCommand {
 /// Validated settings of the server.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Name of this member.
-    pub name: String,
+    /// Settings of the member.
+    pub node: stentor_node::Settings,
     /// Data directory, which is created if it doesn't exist. Empty if the data is in memory.
     pub data_dir: PathBuf,
     /// Directory of the write-ahead log.
@@ -140,66 +135,22 @@ pub struct Config {
     pub client_tls: Option<TlsConfig>,
     /// TLS settings for peers. Always present if a peer URL of this member uses TLS.
     pub peer_tls: Option<TlsConfig>,
-    /// Client URLs announced to the cluster, unchanged.
-    pub advertise_client_urls: Vec<Url>,
     /// Addresses that serve other members.
     pub listen_peer_urls: Vec<Url>,
     /// False if the peer URLs are only defaults: a single member then runs without them if the port is taken.
     pub listens_for_peers: bool,
-    /// Peer URLs of this member in a new cluster, unchanged.
-    pub initial_advertise_peer_urls: Vec<Url>,
-    /// Initial members of a new cluster, or the members to ask when joining one, by name. Includes this member.
-    pub initial_cluster: BTreeMap<String, Vec<Url>>,
-    /// Makes this member a cluster of its own, although it was one of several members.
-    pub force_new_cluster: bool,
-    /// Highest cluster version that this member supports. It has no flag: tests use it to imitate other releases.
-    pub supported_version: u32,
-    /// Distinguishes clusters with the same names and URLs.
-    pub initial_cluster_token: String,
-    /// Refuses membership changes that endanger the majority.
-    pub strict_reconfig_check: bool,
     /// Lets a learner serve watches and serializable reads.
     pub learner_serves: bool,
-    /// Maximum number of learners.
-    pub max_learners: u32,
     /// Determines whether a member without data creates a cluster or joins one.
     pub initial_cluster_state: InitialClusterState,
-    /// Id of a new cluster; `None` for a random one.
-    pub cluster_id: Option<u64>,
-    /// Id of a new member; `None` for a random one.
-    pub member_id: Option<u64>,
-    /// Time without a leader before an election. The TTL of a lease is at least one and a half of it.
-    pub election_timeout: Duration,
-    /// Time between two heartbeats of the leader.
-    pub heartbeat_interval: Duration,
     /// Time after which systemd is told that the server has started, even if it still waits for its cluster.
     pub wait_cluster_ready_timeout: Duration,
-    /// Approximate number of log entries that may have to be applied again after a crash.
-    pub snapshot_count: u64,
-    /// Log entries kept for members that lag, although they need not be applied again here.
-    pub snapshot_catchup_entries: u64,
-    /// Never deletes log entries.
-    pub keeps_log: bool,
-    /// Space quota of the store. Writes that need more space are refused.
-    pub quota: Quota,
-    /// Maximum number of operations in a transaction, per level and list.
-    pub max_txn_ops: usize,
-    /// Maximum size of a write in bytes.
-    pub max_request_bytes: usize,
-    /// Maximum memory for large answers that are being sent to clients, in bytes.
-    pub max_answer_bytes: u64,
     /// Maximum memory for unanswered requests, and for responses that clients have not read, in bytes.
     pub max_buffer_bytes: usize,
-    /// Memory for caches of key-value pairs, in bytes.
-    pub cache_bytes: usize,
     /// Maximum number of concurrent streams on one client connection.
     pub max_concurrent_streams: u32,
     /// Keepalive settings of client connections.
     pub keepalive: Keepalive,
-    /// Retention of history.
-    pub auto_compaction: AutoCompaction,
-    /// Limits for keeping compacted history; `None` to keep none.
-    pub history_retention: Option<Retention>,
     /// Settings of scheduled snapshots, if there are any.
     pub snapshots: Option<SnapshotConfig>,
     /// Prefix whose largest parts are exported as metrics.
@@ -208,20 +159,6 @@ pub struct Config {
     pub watch_progress_notify_interval: Duration,
     /// Lag above which a watcher counts as slow; 0 disables this.
     pub slow_watcher_time: Duration,
-    /// Revisions deleted in one step of a compaction; at least 1.
-    pub compaction_batch_limit: usize,
-    /// Pause between two steps of a compaction.
-    pub compaction_sleep_interval: Duration,
-    /// When members are compared with each other.
-    pub corruption_checks: CorruptionChecks,
-    /// Preserves the remaining time of leases across restarts and leader changes.
-    pub lease_checkpoints: bool,
-    /// Kind of the tokens that users get when they log in.
-    pub tokens: TokenKind,
-    /// Cost of bcrypt for new passwords.
-    pub bcrypt_cost: u32,
-    /// Requests that take longer to apply are logged.
-    pub warning_apply_duration: Duration,
     /// Calls that take longer are logged.
     pub warning_unary_request_duration: Duration,
     /// Level of detail of the metrics.
@@ -230,10 +167,6 @@ pub struct Config {
     pub log: LogConfig,
     /// Settings of the audit log, if there is one.
     pub audit: Option<AuditConfig>,
-    /// Stores the user with each change even without an audit log. It has no flag: the demo uses it.
-    pub records_users: bool,
-    /// Doesn't wait for the disk: a crash of the machine loses acknowledged writes.
-    pub unsafe_no_fsync: bool,
     /// Continues to serve reads after a disk failure, instead of ending the process.
     pub read_only_after_disk_failure: bool,
     /// Replaces damaged or lost data with that of the other members, instead of ending the process.
@@ -268,7 +201,7 @@ pub enum MetricsLevel {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
     /// The least severe level that is logged.
-    pub level: LogLevel,
+    pub level: LevelFilter,
     /// Format of log lines.
     pub format: LogFormat,
     /// Destinations; never empty.
@@ -279,7 +212,12 @@ pub struct LogConfig {
 
 impl Default for LogConfig {
     fn default() -> LogConfig {
-        LogConfig { level: LogLevel::Info, format: LogFormat::Json, outputs: vec![LogOutput::Stderr], rotation: None }
+        LogConfig {
+            level: LevelFilter::INFO,
+            format: LogFormat::Json,
+            outputs: vec![LogOutput::Stderr],
+            rotation: None,
+        }
     }
 }
 
@@ -314,19 +252,6 @@ pub struct LogRotation {
     pub compress: bool,
 }
 
-/// Values of `--log-level`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogLevel {
-    /// Logs all messages, including details for debugging.
-    Debug,
-    /// Normal events that operators may want to know.
-    Info,
-    /// Conditions that operators should check.
-    Warn,
-    /// Failures. Also selected by `panic` and `fatal`.
-    Error,
-}
-
 /// Values of `--log-format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
@@ -355,7 +280,7 @@ impl Config {
     pub fn from_flags(flags: &[&str]) -> Result<Config, ConfigError> {
         match load(flags.iter().map(Into::into), [])? {
             Command::Run { config, .. } => Ok(*config),
-            _ => Err(ConfigError::Usage(format!("{flags:?} don't start a server"))),
+            _ => Err(usage!("{flags:?} don't start a server")),
         }
     }
 
@@ -368,12 +293,12 @@ impl Config {
             &self.listen_client_http_urls
         };
         let url = urls.iter().find(|url| url.socket().is_none())?;
-        if !url.host().is_empty() && !url.host().parse().is_ok_and(|address: IpAddr| address.is_unspecified()) {
+        if !values::is_everywhere(url) {
             return Some(format!("{url}/ui/"));
         }
         // A browser can't connect to all addresses.
         let is_alike = |other: &&Url| other.socket().is_none() && other.is_secure() == url.is_secure();
-        Some(match self.advertise_client_urls.iter().filter(is_alike).find(|other| other.port() == url.port()) {
+        Some(match self.node.advertise_client_urls.iter().filter(is_alike).find(|other| other.port() == url.port()) {
             Some(advertised) => format!("{advertised}/ui/"),
             None => format!("{}://localhost:{}/ui/", if url.is_secure() { "https" } else { "http" }, url.port()),
         })
@@ -391,7 +316,7 @@ pub fn load(
 ) -> Result<Command, ConfigError> {
     let args = args
         .into_iter()
-        .map(|arg| arg.into_string().map_err(|arg| ConfigError::Usage(format!("argument {arg:?} is not UTF-8"))))
+        .map(|arg| arg.into_string().map_err(|arg| usage!("argument {arg:?} is not UTF-8")))
         .collect::<Result<Vec<_>, _>>();
     // Variables of other programs may not be valid text, but those for this server must be.
     let env: Vec<_> = env
@@ -416,31 +341,30 @@ fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, Con
 
     let mut by_flag = Values::default();
     let is_check = match args::read_args(args, &mut by_flag)? {
-        Asked::Version => return Ok(Command::Version),
-        Asked::Help if is_salvage => return Ok(Command::Help(help::SALVAGE.to_owned())),
-        Asked::Help if is_journal => return Ok(Command::Help(help::JOURNAL.to_owned())),
-        Asked::Help => return Ok(Command::Help(help::text())),
+        Asked::Version => return Ok(Command::Print(crate::version::text())),
+        Asked::Help if is_salvage => return Ok(Command::Print(help::SALVAGE.to_owned())),
+        Asked::Help if is_journal => return Ok(Command::Print(help::JOURNAL.to_owned())),
+        Asked::Help => return Ok(Command::Print(help::text())),
         asked => asked == Asked::Check,
     };
+    let variable = |wanted: &str| env.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone());
     let path = if by_flag.is_given("config-file") {
         by_flag.text("config-file").to_owned()
     } else {
         ["STENTOR_CONFIG_FILE", "ETCD_CONFIG_FILE"]
-            .iter()
-            .find_map(|wanted| env.iter().find(|(name, value)| name == wanted && !value.is_empty()))
-            .map_or_else(String::new, |(_, path)| path.clone())
+            .into_iter()
+            .filter_map(variable)
+            .find(|path| !path.is_empty())
+            .unwrap_or_default()
     };
-    let (mut values, mut warnings) = if path.is_empty() {
-        let mut values = Values::default();
-        let warnings = args::read_env(env, &[args::ETCD, args::STENTOR], &mut values)?;
+    let mut values = Values::default();
+    let mut warnings;
+    if path.is_empty() {
+        warnings = args::read_env(env, &[args::ETCD, args::STENTOR], &mut values)?;
         // The arguments are read again, since they take precedence over the environment.
         args::read_args(args, &mut values)?;
-        (values, warnings)
     } else {
-        let text = std::fs::read_to_string(&path)
-            .map_err(|error| ConfigError::Usage(format!("can't read the configuration file {path}: {error}")))?;
-        let mut values = Values::default();
-        let mut warnings = file::read_file(&text, &path, &mut values)?;
+        warnings = file::read_file(&path, &mut values)?;
         // Unlike flags, these can't be left over from etcd, which would have ignored them.
         warnings.extend(args::read_env(env, &[args::STENTOR], &mut values)?);
         if is_journal {
@@ -448,32 +372,30 @@ fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, Con
         } else if let Some(name) = by_flag.names().find(|name| name.starts_with("journal")) {
             // The member would serve another cluster than the operator expects.
             let variable = args::variable(name, args::STENTOR);
-            return Err(ConfigError::Usage(format!(
+            return Err(usage!(
                 "--{name} can't be combined with a configuration file: set it there, or use {variable}"
-            )));
+            ));
         }
         warnings.extend(by_flag.names().filter(|name| *name != "config-file").map(|name| {
             let variable = args::variable(name, args::STENTOR);
             format!("--{name} is ignored, because there is a configuration file: set it there, or use {variable}")
         }));
-        (values, warnings)
-    };
+    }
     journal::check_flags(&values, is_relay)?;
     cert_dir::derive(&mut values, is_relay)?;
     if !path.is_empty() {
         // On the command line, etcd requires this flag with --listen-client-urls, but not in a file.
-        values.derive("advertise-client-urls", Values::default().text("advertise-client-urls"));
+        values.derive("advertise-client-urls", flags::default("advertise-client-urls"));
     }
     bootstrap::relax_if_done(&mut values, &mut warnings);
     let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
-    let variable = |wanted: &str| env.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone());
     let config = journal::journal(&values, &variable, config)?;
     if is_journal && !is_check {
         return journal_command(verb.as_deref(), is_forced, &by_flag, config);
     }
     if is_salvage && config.journal.is_some() {
-        return Err(ConfigError::Usage(
-            "a member on a journal has only a cache, which it replaces if it is damaged: start the member".into(),
+        return Err(usage!(
+            "a member on a journal has only a cache, which it replaces if it is damaged: start the member"
         ));
     }
     let config = Box::new(Config { log: build::log(&values, &mut warnings)?, ..config });
@@ -495,22 +417,23 @@ fn journal_command(
     by_flag: &Values,
     config: Config,
 ) -> Result<Command, ConfigError> {
-    let usage = |message: &str| Err(ConfigError::Usage(message.to_owned()));
     // A variable or a file may name the cluster or the cache of a running member, which is rarely what is meant.
     let command = match verb {
         Some("list") => JournalCommand::List,
-        Some("restore") if by_flag.path("data-dir").is_some() => JournalCommand::Restore { from: config.data_dir },
-        Some("restore") => return usage("`stentor journal restore` needs the flag --data-dir, with what to restore"),
+        Some("restore") if by_flag.has("data-dir") => JournalCommand::Restore { from: config.data_dir },
+        Some("restore") => {
+            return Err(usage!("`stentor journal restore` needs the flag --data-dir, with what to restore"));
+        }
         Some("delete") if by_flag.is_given("journal-cluster") => JournalCommand::Delete { is_forced },
-        Some("delete") => return usage("`stentor journal delete` needs the flag --journal-cluster"),
+        Some("delete") => return Err(usage!("`stentor journal delete` needs the flag --journal-cluster")),
         _ => {
-            return usage(
-                "`stentor journal` needs one of the commands list, restore and delete (--help explains them)",
-            );
+            return Err(usage!(
+                "`stentor journal` needs one of the commands list, restore and delete (--help explains them)"
+            ));
         }
     };
     match config.journal {
         Some(journal) => Ok(Command::Journal { command, journal }),
-        None => usage("`stentor journal` needs the database: set --journal"),
+        None => Err(usage!("`stentor journal` needs the database: set --journal")),
     }
 }

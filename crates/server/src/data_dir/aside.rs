@@ -8,10 +8,11 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use stentor_proto::durable::sync;
 use stentor_proto::snapshot::MEMBER_FILE;
 use stentor_raft::log;
 
-use super::files::{create_private, names, sync, unless_missing};
+use super::files::{create_private, names, unless_missing};
 use super::member_file::MemberFile;
 use super::{history, stores};
 
@@ -28,9 +29,14 @@ pub(super) fn earlier(path: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the names of the stores and the archive, and of the note of the log's end.
-pub(super) fn parts(path: &Path) -> io::Result<Vec<String>> {
+fn parts(path: &Path) -> io::Result<Vec<String>> {
     let is_part = |name: &String| stores::is_part(name) || name == history::HISTORY || name == log::NOTE;
     Ok(names(path)?.into_iter().filter(is_part).collect())
+}
+
+/// Returns whether a store or the archive is still open, in any process.
+pub(super) fn is_any_open(path: &Path) -> io::Result<bool> {
+    Ok(parts(path)?.iter().any(|name| stores::is_open(&path.join(name))))
 }
 
 /// Moves the data of a member aside, and replaces its file `member` by `next`. Other files, such as certificates, stay.
@@ -43,7 +49,9 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
     if parts.is_empty() && log_files.is_empty() && !moving.try_exists()? {
         return next.write(path).map(|()| None);
     }
+    // The folder comes first: while it exists, no start takes the remaining files for a new or an intact member.
     create_private(&moving)?;
+    // After an interruption, the folder has the original file, which the note below must not replace.
     if !moving.join(MEMBER_FILE).try_exists()? {
         unless_missing(fs::rename(path.join(MEMBER_FILE), moving.join(MEMBER_FILE)))?;
     }
@@ -55,10 +63,12 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
         moved => moved?,
     }
     let name = new_name();
+    // The folder in the data directory is renamed last, since only that one makes the next repair continue.
     for (directory, folder) in [(log, moving_log), (path, moving)] {
         unless_missing(fs::rename(folder, directory.join(&name)))?;
         sync(directory)?;
     }
+    // Only now is no old file left that a start could use.
     next.write(path)?;
     Ok(Some(path.join(name)))
 }
@@ -89,6 +99,7 @@ fn move_all(names: &[String], from: &Path, to: &Path) -> io::Result<()> {
         }
         fs::rename(from.join(name), target)?;
     }
+    // The new names are synced before the removal of the old ones, so that each file keeps at least one.
     sync(to)?;
     sync(from)
 }

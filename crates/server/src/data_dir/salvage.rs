@@ -13,11 +13,11 @@ use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Durability, EngineError};
 use stentor_mvcc::{LogPosition, Losses, Options as StoreOptions};
 use stentor_node::{BEFORE_FIRST, Environment};
-use stentor_proto::Revision;
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{ForkRecord, Identity, LogEntry, MemberChange, MemberRecord};
+use stentor_proto::{Revision, durable};
 use stentor_raft::Payload;
 use stentor_raft::log::{self, Log, LogError, ReadError, Reading, Remains};
 use stentor_state::{Store, Tables};
@@ -143,10 +143,12 @@ pub(crate) fn salvage(config: &Config, is_forced: bool) -> Result<Option<Salvage
         Found::Valid(MemberFile { wal_dir: Some(recorded), .. }) => PathBuf::from(recorded),
         _ => config.data_dir.join(LOG),
     };
+    // Otherwise a forgotten --wal-dir would look like a lost log, and its writes would be given up.
     if !has_log(&config.wal_dir) && has_log(&recorded) {
         return Err(SalvageError::LogElsewhere(recorded.display().to_string()));
     }
     let directory = &DataDir::lock(&config.data_dir, &config.wal_dir)?;
+    // Look again under the lock. The checks above precede it, because locking creates the directories.
     let contents = directory.contents()?;
     let damage = contents.fault().iter().map(ToString::to_string).collect();
     Salvage { directory, contents, copies: Vec::new(), damage, damaged: Vec::new(), announced: BTreeSet::new() }
@@ -163,7 +165,9 @@ impl Salvage<'_> {
             reading => reading?,
         };
         let log = reading.as_ref().map(Reading::log);
+        // Opening a store and applying the log write to it, so only copies are opened.
         let candidates = self.copy_stores()?;
+        // Compare before the replay, which moves the stores to other positions than a start would find.
         if self.damage.is_empty() {
             self.damage.extend(self.mismatch(&candidates, log, config));
         }
@@ -175,6 +179,7 @@ impl Salvage<'_> {
                 self.replay(empty)?
             }
         };
+        // Only now is the data known to be intact, since the replay may find an unreadable entry.
         if self.damage.is_empty() {
             return Ok(None);
         }
@@ -182,12 +187,14 @@ impl Salvage<'_> {
             let is_own = |log: &Log| best.original.is_none() || best.log_id() == Some(log.id());
             log.is_some_and(|log| is_own(log) && log.last() == best.store.view().applied())
         };
+        // Mending is the last resort: unlike a replay, it may give a state that the cluster never had.
         if !best.as_ref().is_some_and(is_complete) {
             for original in std::mem::take(&mut self.damaged) {
                 // Of equal ones, this takes the last, which has lost nothing.
                 best = self.mend(original, config)?.into_iter().chain(best).max_by_key(|it| it.store.view().revision());
             }
         }
+        // This follows the replay, since the log may add or remove voters.
         let others = self.other_voters(best.as_ref());
         if !others.is_empty() && !is_forced {
             return Err(SalvageError::HasOthers(others));
@@ -295,7 +302,7 @@ impl Salvage<'_> {
                 })
         };
         let store = &candidates.iter().find(is_next).unwrap_or(present).store;
-        if let Err(error) = stentor_node::diagnose(store, log, &config.node()) {
+        if let Err(error) = stentor_node::diagnose(store, log, &config.node) {
             return Some(error.to_string());
         }
         log.filter(|log| log.hard_state().commit > log.last().index).map(|_| "the log contradicts itself".to_owned())
@@ -341,8 +348,8 @@ impl Salvage<'_> {
             Some(Ownership { cluster_id, id, name, peer_urls, .. }) => (cluster_id.0, id.0, name, peer_urls),
             None => {
                 let some_id = || (Environment::system().random)().max(1);
-                let urls = config.initial_advertise_peer_urls.iter().map(ToString::to_string);
-                (some_id(), some_id(), config.name.clone(), urls.collect())
+                let urls = config.node.initial_advertise_peer_urls.iter().map(ToString::to_string);
+                (some_id(), some_id(), config.node.name.clone(), urls.collect())
             }
         };
         let identity = Identity { cluster_id, member_id: id, log_id: self.named_log(), ..Identity::default() };
@@ -374,6 +381,7 @@ impl Salvage<'_> {
                         return Err(SalvageError::Entry(error));
                     }
                     Err(_) => {
+                        // Later entries are not applied either, since their effect may depend on this one.
                         self.damage.push(format!("entry {} of the log is unreadable", position.index));
                         break 'replay;
                     }
@@ -426,6 +434,8 @@ impl Salvage<'_> {
         match view.members().get(member_id).filter(|_| view.is_relay()) {
             // A copy keeps the revisions of its source.
             Some(own) => store.fork(MemberRecord { is_learner: false, ..own.clone() }, ForkRecord::default())?,
+            // Clients may have seen revisions that are lost. The mark is in the store before that is in place, so no
+            // crash lets the member use these revisions again.
             None => store.require_new_lineage()?,
         }
         // A mended store lacks its history, and no bump will compact that of a copy.
@@ -437,22 +447,26 @@ impl Salvage<'_> {
         store.set_identity(&Identity { cluster_id, member_id, ..Identity::default() })?;
         store.flush()?;
         drop(store);
+        // This disk has damaged data before, so read the result back while the old files are still in place.
         drop(open_verified(&result)?);
 
         let DataDir { path, log_path, .. } = self.directory;
         let work = path.join(WORK);
+        // From here on, an error must not delete the result: the old files may have been moved already.
         self.copies.clear();
         let replace = || {
+            // Once the move has begun, the next attempt trusts each store in the folder. So the result must be durable,
+            // and the only one, before that.
             sync_store(&result)?;
-            files::sync(&work)?;
+            durable::sync(&work)?;
             for other in files::names(&work)?.iter().map(|name| work.join(name)).filter(|other| *other != result) {
                 fs::remove_dir_all(other)?;
             }
             let interrupted =
                 MemberFile { damage: Some("a salvage was interrupted".to_owned()), ..MemberFile::default() };
             let aside = aside::set_aside(path, log_path, &interrupted)?;
-            fs::rename(&result, path.join(STORE))?;
-            files::sync(path)?;
+            durable::rename(&result, &path.join(STORE))?;
+            // The note of damage goes last. Without it and without a store, the member would start as a new one.
             MemberFile::default().write(path).map(|()| aside)
         };
         Ok(replace().map_err(|cause| self.directory.failed(cause))?)
@@ -519,5 +533,5 @@ fn sync_store(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         files::names(path)?.iter().try_for_each(|name| sync_store(&path.join(name)))?;
     }
-    files::sync(path)
+    durable::sync(path)
 }

@@ -6,20 +6,19 @@
 mod actors;
 mod shop;
 
-use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::process::ExitCode;
 
 use futures::future::join_all;
 use stentor_node::{Disks, Environment};
 use stentor_proto::Revision;
 use tokio::signal::unix::{SignalKind, signal};
 use tower::BoxError;
+use tracing::level_filters::LevelFilter;
 
 use crate::config::embedded::Embedding;
-use crate::config::{Config, LogConfig, LogFormat, LogLevel};
+use crate::config::{Config, LogConfig, LogFormat};
 use crate::server::Host;
-use crate::{Server, logging};
+use crate::{Server, logging, process};
 
 /// The port that clients use by default.
 const USUAL_PORT: u16 = 2379;
@@ -34,15 +33,9 @@ const QUOTA_MIB: u64 = 16;
 const KEPT_HOURS: u64 = 2;
 
 /// Runs the demo until SIGTERM or SIGINT. Without an address, it takes the usual port, or else a free one.
-pub fn run(listen: Option<SocketAddr>) -> ExitCode {
-    let Err(error) = try_run(listen) else { return ExitCode::SUCCESS };
-    let _ = writeln!(std::io::stderr(), "stentor: the demo has failed: {error}");
-    ExitCode::FAILURE
-}
-
-fn try_run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
+pub fn run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
     // Warnings about the slow watcher would push the instructions off the screen.
-    logging::init(&LogConfig { level: LogLevel::Error, format: LogFormat::Console, ..LogConfig::default() })?;
+    logging::init(&LogConfig { level: LevelFilter::ERROR, format: LogFormat::Console, ..LogConfig::default() })?;
     let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
     let is_displaced = listen.is_none() && TcpListener::bind(usual).is_err();
     let address = listen.unwrap_or(if is_displaced { (Ipv4Addr::LOCALHOST, 0).into() } else { usual });
@@ -56,7 +49,9 @@ fn config(address: SocketAddr) -> Result<Config, BoxError> {
          --auto-compaction-retention={KEPT_HOURS}h --stentor-cache-bytes=4MiB --bcrypt-cost=4"
     );
     let embedding = Embedding { flags: vec![flags.split(' ').map(str::to_owned).collect()], is_in_memory: true };
-    Ok(Config { records_users: true, ..embedding.load(None)?.0 })
+    let (mut config, _) = embedding.load(None)?;
+    config.node.records_users = true;
+    Ok(config)
 }
 
 async fn serve(config: Config, is_displaced: bool) -> Result<(), BoxError> {
@@ -67,8 +62,7 @@ async fn serve(config: Config, is_displaced: bool) -> Result<(), BoxError> {
     server.ready().await?;
     let (node, url) = server.node().zip(server.client_urls().pop()).ok_or("the server has stopped")?;
     actors::add_accounts(&node).await?;
-    // The demo keeps running if stdout is closed.
-    let _ = std::io::stdout().write_all(instructions(&url, mistake, is_displaced).as_bytes());
+    process::print(&instructions(&url, mistake, is_displaced));
     let watchers: Vec<_> = actors::WATCHERS.iter().map(|watcher| watcher.keep_watching(&url)).collect();
     tokio::select! {
         biased;

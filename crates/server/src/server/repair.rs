@@ -9,9 +9,9 @@ use stentor_node::{Damage, Dialer, JoinError, Joined, KeptLog, RejoinError, Reme
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-use super::sockets::{BIND_TIME, ClientSockets, bind};
+use super::sockets::{ClientSockets, bind};
 use super::standby::{REPAIRING, Standby};
-use super::{Failure, Host, State};
+use super::{Failure, Host, Lifecycle};
 use crate::config::{Config, InitialClusterState};
 use crate::data_dir::{DataDir, DataDirError, Ownership, quoted};
 use crate::metrics::Metrics;
@@ -87,10 +87,12 @@ pub(super) async fn rejoin(
     damage: &Failure,
 ) -> Result<Option<Joined>, Failure> {
     let directory = lock_when_closed(config).await?;
+    // No member could replace the store. The storage of all of them may have failed for a moment, so read it again.
     if matches!(damage, Failure::Damaged(halt) if matches!(halt.damage(), Some(Damage::Unreplaced))) {
         return Ok(None);
     }
     let member = directory.ownership()?;
+    // This precedes the obstacles: their advice, such as a salvage, is wrong for the directory of another cluster.
     if let Some(member) = &member {
         ensure_same_cluster(config, dialer, member).await?;
     }
@@ -103,17 +105,20 @@ pub(super) async fn rejoin(
         // Otherwise a start at which no other member answers would take this member for a new one.
         directory.note_damage(damage)?;
     }
+    // The wait below may take any time, and a supervisor would end it if its probes got no answer.
     let metrics = Metrics::new(config.metrics);
     metrics.node.corruption.damaged.set(1);
-    let patience = Instant::now() + BIND_TIME;
-    let sockets = (ClientSockets::bind(config, patience).await?, bind(&config.listen_metrics_urls, patience).await?);
-    let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), sockets.0, sockets.1)?;
+    let clients = ClientSockets::bind(config).await?;
+    let metrics_only = bind(&config.listen_metrics_urls).await?;
+    let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), clients, metrics_only)?;
 
-    let settings = config.node();
+    // Ask before moving any file. If no majority is intact, this damaged copy may be the best one that is left. The log
+    // also holds this member's votes and acknowledgements, which Raft needs on stable storage (figure 2 of its paper).
+    // They may be forgotten only once the others have committed a floor without this member.
     let joined = tokio::select! {
-        joined = stentor_node::rejoin(&settings, dialer, &remembered) => joined,
+        joined = stentor_node::rejoin(&config.node, dialer, &remembered) => joined,
         never = explain_delay(config, host) => match never {},
-        () = sleep(settings.store_patience()), if remembered.log.is_some() => {
+        () = sleep(config.node.store_patience()), if remembered.log.is_some() => {
             standby.stop().await;
             return Ok(None);
         }
@@ -126,12 +131,14 @@ pub(super) async fn rejoin(
              folders `damaged.*` in the data directory can be deleted"
         );
     }
+    // A member that keeps its log also keeps its damaged store, until `Stores::adopt` has a complete new one.
     if joined.kept_log.is_none()
         && let Some(folder) = directory.set_aside(&joined)?
     {
         warn!(folder = %folder.display(), "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \
              too, it may have writes that the cluster lacks");
     }
+    // The next attempt binds the same addresses.
     standby.stop().await;
     info!("starting again, to receive the data");
     Ok(Some(joined))
@@ -155,25 +162,25 @@ async fn lock_when_closed(config: &Config) -> Result<DataDir, DataDirError> {
 
 /// Refuses to start if the data and the flags describe different clusters. Only the operator knows which is wanted.
 pub(super) async fn ensure_same_cluster(config: &Config, dialer: &Dialer, member: &Ownership) -> Result<(), JoinError> {
-    let mut advertised = config.initial_advertise_peer_urls.iter();
+    let mut advertised = config.node.initial_advertise_peer_urls.iter();
     let has_same_url = advertised.any(|url| member.peer_urls.iter().any(|own| own == url.as_str()));
-    let is_unexpectedly_alone = member.others.is_empty() && config.initial_cluster.len() > 1;
+    let is_unexpectedly_alone = member.others.is_empty() && config.node.initial_cluster.len() > 1;
     // Usually the flags match the data, and the start needn't wait for other members.
-    if config.force_new_cluster || (has_same_url && !is_unexpectedly_alone) {
+    if config.node.force_new_cluster || (has_same_url && !is_unexpectedly_alone) {
         return Ok(());
     }
-    stentor_node::ensure_cluster(&config.node(), dialer, member.cluster_id.0).await
+    stentor_node::ensure_cluster(&config.node, dialer, member.cluster_id.0).await
 }
 
 /// Returns the reason not to ask the other members, if there is one.
 fn obstacle(config: &Config, member: Option<&Ownership>, earlier: Vec<PathBuf>) -> Option<Unrepaired> {
     // The flags may still name the members that a node has left behind.
-    let is_alone = member.map_or(config.initial_cluster.len() == 1, |member| member.others.is_empty());
+    let is_alone = member.map_or(config.node.initial_cluster.len() == 1, |member| member.others.is_empty());
     if is_alone && member.map_or(config.relay.is_some(), |member| member.is_copy) {
         Some(Unrepaired::Copy { salvage: salvage(config) })
     } else if is_alone {
         Some(Unrepaired::Alone { salvage: salvage(config) })
-    } else if config.force_new_cluster {
+    } else if config.node.force_new_cluster {
         Some(Unrepaired::Forced { salvage: salvage(config) })
     } else if !config.auto_repair {
         Some(Unrepaired::TurnedOff)
@@ -206,7 +213,7 @@ fn remembered(member: Ownership, damage: &Failure) -> Remembered {
 /// Tells the operator and systemd if the other members don't answer soon.
 async fn explain_delay(config: &Config, host: &Host) -> Infallible {
     sleep(config.wait_cluster_ready_timeout).await;
-    host.state.send_replace(State::Waiting);
+    host.state.send_replace(Lifecycle::Waiting);
     warn!(
         help = "start the other members. If most of them are lost or damaged too, see `The majority is lost` in \
                 docs/guides/recovery.md. Don't delete any data directory before the cluster works again",

@@ -8,13 +8,13 @@ use std::time::Duration;
 use futures::future::{BoxFuture, Either};
 use stentor_node::{Environment, Halt, StartError};
 use stentor_transport::{ConnectionLimit, Port};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tracing::info;
 
 use super::data::Data;
-use super::sockets::{BIND_TIME, ClientSockets, attach};
+use super::sockets::{ClientSockets, attach};
 use super::start::{Started, start};
-use super::{Failure, Host, State, tls};
+use super::{Failure, Host, Lifecycle, tls};
 use crate::config::Config;
 use crate::member::{Member, MemberError};
 use crate::relay;
@@ -56,33 +56,38 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, metrics);
     let mut has_served = false;
     let serving = async {
+        // Probes and metrics come first, since the steps below wait for other members without a time limit.
         attach(&instance.clients, metrics_only, &for_metrics, &member.metrics_app(), client_tls.as_ref())?;
+        // Claim before listening to members. Until the file `member` has the ids, lost files may be taken for an
+        // interrupted first start, and created again without the votes and entries that they held.
         data.claim(&node)?;
         node.check_against_others().await?;
+        // The leader sends its entries to these sockets, so catching up needs them.
         attach(&instance.peers, peers, &for_members, &member.peer_app(), peer_tls.as_ref())?;
         let mut caught_up = pin!(node.leadership.caught_up());
         match timeout(config.wait_cluster_ready_timeout, &mut caught_up).await {
             Ok(caught_up) => caught_up?,
             Err(_) => {
-                host.state.send_replace(State::Waiting);
+                host.state.send_replace(Lifecycle::Waiting);
                 caught_up.await?;
             }
         }
         relay::ready(member, config.wait_cluster_ready_timeout).await?;
         data.record(&node);
         config.warn_about_quota(node.view().used_bytes());
+        // Clients come last: before it has caught up, the member may lack its lineage, or differ from the others.
         let clients = match clients {
             Either::Left(sockets) => sockets,
             Either::Right(standby) => {
                 standby.stop().await;
-                ClientSockets::bind(config, Instant::now() + BIND_TIME).await?
+                ClientSockets::bind(config).await?
             }
         };
         let client_app = if clients.http.is_empty() { member.app() } else { member.grpc_app() };
         attach(&instance.clients, clients.grpc, &for_clients, &client_app, client_tls.as_ref())?;
         attach(&instance.clients, clients.http, &for_clients, &member.http_app(), client_tls.as_ref())?;
         instance.clients.serve(host.port.listen(), client_app);
-        member.set_serving(true).await;
+        member.set_serving().await;
         has_served = true;
         host.has_served.store(true, Ordering::Relaxed);
         let urls: Vec<_> = config.listen_client_urls.iter().map(ToString::to_string).collect();
@@ -97,22 +102,24 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
             info!("the console is at {url}");
         }
         *host.client_urls.lock() = urls;
-        host.state.send_replace(State::Serving);
+        host.state.send_replace(Lifecycle::Serving);
         match data.keep_recording(&node).await {}
     };
     let ended = tokio::select! {
         failed = serving => failed,
         () = host.stop.cancelled() => Ok(()),
         () = node.membership.removed() => Ok(()),
-        () = member.panicked() => Err(Failure::Panicked),
+        () = member.running.panicked() => Err(Failure::Panicked),
         failure = failed(member, config, data) => Err(failure),
         failure = relay::copying_ended(&mut copying, member) => Err(failure),
     };
-    host.state.send_replace(State::Starting);
+    host.state.send_replace(Lifecycle::Starting);
     if has_served {
+        // Both need the other members, so they precede the stop. Only the leader knows how much time leases have left,
+        // so it records that before it hands over.
         node.leases.checkpoint(HAND_OVER_TIME).await;
         node.leadership.hand_over(HAND_OVER_TIME).await;
-        member.set_serving(false).await;
+        member.set_stopping().await;
         data.record(&node);
     }
     // If the process ended while threads use the store, it could crash.
@@ -125,6 +132,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     let is_listed = node.view().members().get(node.identity().member_id).is_some();
     let has_tried = !host.is_hurried.load(Ordering::Relaxed) || node.leadership.database_error().is_some();
     host.lacks_database.store(is_listed && has_tried, Ordering::Relaxed);
+    // This follows the stop, so that it includes what the last calls have found.
     data.note_damage(&node);
     ended.map_err(|failure| relay::after_stop(&node, failure))
 }

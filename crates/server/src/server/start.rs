@@ -6,12 +6,11 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, Either};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_node::{Damage, Disks, Environment, Joined, StartError, Storage};
-use tokio::time::Instant;
 use tracing::info;
 
 use super::data::{Data, Memory, Opened};
 use super::introduce::introduce;
-use super::sockets::{self, BIND_TIME, Bound, ClientSockets, bind, bind_peers};
+use super::sockets::{self, Bound, ClientSockets, bind, bind_peers};
 use super::standby::{NO_DATA, NO_JOURNAL, REPAIRING, Standby};
 use super::tls::{self, Acceptor};
 use super::{Error, Failure, Host, journal};
@@ -65,10 +64,9 @@ pub(super) async fn start(
     data: &mut dyn Data,
     mut environment: Environment,
     host: &Host,
-    damage: Option<Failure>,
+    mut damage: Option<Failure>,
 ) -> Result<Started, Failure> {
     if let Some(journal) = config.journal.clone() {
-        let mut damage = damage;
         loop {
             match attempt_on_journal(config, &journal, data, &environment, host, damage.as_ref()).await {
                 Err(failure) if failure.is_damage() => damage = Some(failure),
@@ -76,6 +74,7 @@ pub(super) async fn start(
             }
         }
     }
+    // A repair calls the other members too, so this precedes it.
     if let Some(dialer) = tls::dialer(config)? {
         environment.dialer = dialer;
     }
@@ -92,6 +91,8 @@ pub(super) async fn start(
             Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
             joined => joined?,
         };
+        // Without a repair, the data is only checked again. Damage right after a repair ends this run, unless it calls
+        // for a larger repair.
         let is_check = joined.is_none();
         match attempt(config, data, &environment, host, joined).await {
             Err(failure) if failure.is_damage() && is_check => damage = failure,
@@ -114,28 +115,28 @@ async fn attempt(
     let audit_log = open_audit_log(config, host, &metrics)?;
     let connections = sockets::connections(config)?;
     // Addresses are bound before the data is opened, which may take longer, so that conflicts are reported early.
-    let patience = Instant::now() + BIND_TIME;
-    let mut clients = ClientSockets::bind(config, patience).await?;
+    let mut clients = ClientSockets::bind(config).await?;
+    // This precedes the start of the member, which announces its client URLs, and the sockets may be bound again.
     clients.note_ports(config);
-    let mut metrics_only = bind(&config.listen_metrics_urls, patience).await?;
+    let mut metrics_only = bind(&config.listen_metrics_urls).await?;
     let peer_listener = host.peer_listener.lock().take();
     let mut peers = match peer_listener {
         Some(listener) => vec![sockets::adopt_peer_listener(config, listener)?],
-        None => bind_peers(config, patience).await?,
+        None => bind_peers(config).await?,
     };
     let (client_tls, peer_tls) = (tls::for_clients(config)?, tls::for_peers(config, host)?);
 
     let (dialer, mut joined) = (&environment.dialer, rejoined);
     let mut is_new = joined.is_none() && data.is_new(config)?;
-    // The other members are asked first, so that a refused start leaves no files behind.
+    // The other members are asked first, so that a refused start leaves no files behind. Only they can tell a new
+    // member from one that has lost its disk, and that could vote twice in a term if it started as new.
     if is_new && config.initial_cluster_state == InitialClusterState::Auto {
         let standby =
             Standby::start(config, &metrics, NO_DATA, "waiting for the other members", clients, metrics_only)?;
         joined = introduce(config, dialer, host, &metrics, &mut peers).await?;
         standby.stop().await;
-        let patience = Instant::now() + BIND_TIME;
-        clients = ClientSockets::bind(config, patience).await?;
-        metrics_only = bind(&config.listen_metrics_urls, patience).await?;
+        clients = ClientSockets::bind(config).await?;
+        metrics_only = bind(&config.listen_metrics_urls).await?;
         // The wait has no limit, so the operator may have restored a snapshot meanwhile.
         is_new = data.is_new(config)?;
         joined = joined.filter(|_| is_new);
@@ -146,6 +147,7 @@ async fn attempt(
     let Opened { storage, is_unclaimed, awaits_repair, is_detached } =
         match joined.as_ref().and_then(|joined| joined.kept_log) {
             Some(_) => {
+                // The intact log has all promises of this member, so it votes while it waits for a store.
                 let storage = data.open_log(config, Arc::new(MemoryEngine::open(&Disk::new())?))?;
                 Opened { storage, is_unclaimed: false, awaits_repair: true, is_detached: false }
             }
@@ -169,7 +171,7 @@ async fn attempt(
         if let Some(source) = &source {
             // The responses of a relay carry the ID of the source.
             let id = relay::cluster_id(source).await;
-            config.to_mut().cluster_id = Some(id);
+            config.to_mut().node.cluster_id = Some(id);
         }
         // Either the cluster has another id now, or an earlier start was interrupted.
         if source.is_some() || !is_new {
@@ -183,6 +185,7 @@ async fn attempt(
     if let Some((settings, source)) = config.relay.as_ref().zip(source) {
         instance = relay::attach(instance, source, &config, settings);
     }
+    // The audit log is the outermost layer, so that it also records the calls that a relay forwards.
     if let Some(log) = audit_log {
         instance = instance.with_audit_log(log);
     }
@@ -201,10 +204,9 @@ async fn attempt_on_journal(
     let metrics = Metrics::new(config.metrics);
     let audit_log = open_audit_log(config, host, &metrics)?;
     let (connections, client_tls) = (sockets::connections(config)?, tls::for_clients(config)?);
-    let patience = Instant::now() + BIND_TIME;
-    let clients = ClientSockets::bind(config, patience).await?;
+    let clients = ClientSockets::bind(config).await?;
     clients.note_ports(config);
-    let metrics_only = bind(&config.listen_metrics_urls, patience).await?;
+    let metrics_only = bind(&config.listen_metrics_urls).await?;
 
     // The database may be down, and reading the store from it takes a while. Probes must get an answer meanwhile.
     let standby = |clients, metrics_only| {
@@ -214,9 +216,9 @@ async fn attempt_on_journal(
     let for_metrics = standby(ClientSockets { grpc: Vec::new(), http: Vec::new() }, metrics_only)?;
     let origin = journal::open(config, journal, data, environment, host, damage).await?;
     // Later runs must not accept another loss.
-    config.force_new_cluster = false;
+    config.node.force_new_cluster = false;
     for_metrics.stop().await;
-    let metrics_only = bind(&config.listen_metrics_urls, Instant::now() + BIND_TIME).await?;
+    let metrics_only = bind(&config.listen_metrics_urls).await?;
 
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
     let mut instance = Instance::with_metrics(origin, config, environment.clone(), metrics)?;

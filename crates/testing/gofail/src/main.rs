@@ -42,8 +42,8 @@ impl Handler for ByTerms {
 fn main() -> Result<ExitCode> {
     let (config, mut warnings) = match config::load(env::args_os().skip(1), env::vars_os())? {
         Command::Run { config, warnings } => (config, warnings),
-        Command::Version => {
-            print!("{}", stentor_server::version::text());
+        Command::Print(text) => {
+            print!("{text}");
             return Ok(ExitCode::SUCCESS);
         }
         _ => bail!("this program only runs a member: use `stentor` for other commands"),

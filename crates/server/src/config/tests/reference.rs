@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use super::args::{ETCD, STENTOR, flag_of_variable, variable};
-use super::flags::{Effect, FLAGS, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL};
-use super::help::title;
+use crate::config::args::{ETCD, variable};
+use crate::config::flags::{Effect, Flag, GATES_THAT_ACT, Kind, ONCE_EXPERIMENTAL, sections};
 
 const INTRODUCTION: &str = "\
 # Flags of the server
@@ -28,11 +27,7 @@ These are all flags of `stentor` and `stentor relay`, apart from `--help`, `--ve
 
 fn row(flag: &Flag) -> String {
     let Flag { name, default, help, .. } = flag;
-    let accepted = |prefix| {
-        let variable = variable(name, prefix);
-        (variable.starts_with(prefix) && flag_of_variable(&variable, prefix)?.name == *name).then_some(variable)
-    };
-    let variable = accepted(ETCD).or_else(|| accepted(STENTOR)).expect("every flag has a variable");
+    let variable = variable(name, ETCD);
     let value = match flag.kind {
         Kind::Bool => "boolean",
         Kind::Int | Kind::Uint | Kind::Float => "number",
@@ -58,10 +53,10 @@ fn list<'a>(names: impl IntoIterator<Item = &'a &'a str>) -> String {
 #[test]
 fn the_reference_is_current() {
     let mut text = INTRODUCTION.to_owned();
-    for group in FLAGS.chunk_by(|a, b| a.group == b.group) {
-        text += &format!("\n## {}\n\n", title(group[0].group));
+    for (title, flags) in sections() {
+        text += &format!("\n## {title}\n\n");
         text += "| flag and variable | value | default | meaning |\n|---|---|---|---|\n";
-        text.extend(group.iter().map(row));
+        text.extend(flags.iter().map(row));
     }
     text += &format!(
         "\n## Feature gates\n\nThese gates of `--feature-gates` have an effect: {}. Any other is accepted with a warning.\n\
