@@ -1,9 +1,7 @@
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use axum::body::{Body, Bytes, to_bytes};
-use flate2::Compression;
-use flate2::write::GzEncoder;
+use flate2::read::GzDecoder;
 use http::Request;
 use http::header::LOCATION;
 use tower::ServiceExt as _;
@@ -61,13 +59,27 @@ async fn a_file_is_sent_again_only_if_it_has_changed() {
 }
 
 /// Counts all files, including those that only the editor loads.
-#[test]
-fn the_page_is_smaller_than_200_kb_when_compressed() {
-    let compressed = |content| {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-        encoder.write_all(content).unwrap();
-        encoder.finish().unwrap().len()
-    };
-    let total: usize = files::FILES.iter().map(|(_, content)| compressed(content)).sum();
+#[tokio::test]
+async fn the_page_is_smaller_than_200_kb_when_compressed() {
+    let mut total = 0;
+    for (name, content) in files::FILES {
+        let request = Request::get(format!("/ui/{name}").trim_end_matches("index.html"));
+        let response = fetch(Settings::default(), request.header(ACCEPT_ENCODING, "gzip, deflate, br, zstd")).await;
+        assert_eq!(response.headers()[CONTENT_ENCODING], "gzip");
+        let text = std::io::read_to_string(GzDecoder::new(&response.body()[..])).unwrap();
+        assert!(text.as_bytes() == *content, "{name} differs");
+        total += response.body().len();
+    }
     assert!(total < 200_000, "{total} bytes");
+}
+
+#[tokio::test]
+async fn only_clients_that_accept_gzip_get_it() {
+    let plain = fetch_path("/ui/").await;
+    for (accepted, is_compressed) in [("br, GZIP; q=0.5", true), ("gzip;q=0.0", false), ("br", false), ("", false)] {
+        let response = fetch(Settings::default(), Request::get("/ui/").header(ACCEPT_ENCODING, accepted)).await;
+        assert_eq!(response.headers().contains_key(CONTENT_ENCODING), is_compressed, "{accepted}");
+        assert_eq!(response.headers()[ETAG] != plain.headers()[ETAG], is_compressed, "{accepted}");
+        assert_eq!(response.headers()[VARY], "accept-encoding");
+    }
 }
