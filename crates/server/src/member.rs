@@ -11,7 +11,6 @@ use axum::response::{IntoResponse, Redirect};
 use axum::routing::{any, get};
 use futures::FutureExt;
 use stentor_dataplane::{WatchService, interceptor, wake_streams};
-use stentor_gateway::SchemaError;
 use stentor_node::journal::Attached;
 use stentor_node::{
     Consistency, Environment, Integrity, Joined, Node, Received, Running, StartError, Storage, Workers, peer_service,
@@ -85,9 +84,6 @@ pub enum MemberError {
     /// The service descriptors for reflection are invalid, which is an error in the build.
     #[error("invalid service descriptors: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
-    /// The JSON gateway doesn't support the protocol, which is an error in the build.
-    #[error(transparent)]
-    Gateway(#[from] SchemaError),
 }
 
 /// The data from which a member starts.
@@ -198,7 +194,7 @@ impl Member {
         let with_root = |console: Router| console.route("/", get(|| async { Redirect::temporary("ui/") }));
         let console = config.console.map(stentor_console::router).map(with_root).unwrap_or_default();
         let gateway = match config.serves_json {
-            true => stentor_gateway::router::<LocalGrpc>(config.max_message_bytes())?.merge(console),
+            true => stentor_gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
             false => Router::new(),
         };
         let peers = peer_service(node.clone(), received, stop.clone());

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use prost::Message as _;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
-use stentor_json::schema::{MessageId, Schema};
+use stentor_json::schema::MessageId;
 use stentor_json::to_json;
-use stentor_proto::FILE_DESCRIPTORS;
 use stentor_proto::log_entry::{LogEntryError, split};
 use stentor_proto::storagepb::LogEntry;
 use stentor_raft::log::{Entry, LogError, ReadError, Reading, SystemDisk};
@@ -150,15 +149,14 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
 }
 
 fn dump(reading: &Reading, out: &mut impl Write) -> std::result::Result<(), DumpError> {
-    let schema = Schema::new(FILE_DESCRIPTORS).map_err(std::io::Error::other)?;
-    let message = schema.message_named(LOG_ENTRY);
+    let message = MessageId::named(LOG_ENTRY);
     let message = message.ok_or_else(|| std::io::Error::other("this program has no description of log entries"))?;
     for span in reading.spans() {
         let mut next = span.first();
         while next <= span.last() {
             for entry in reading.entries(span, next, READ_BYTES)? {
                 next = entry.position.index + 1;
-                writeln!(out, "{}", line(entry, span.commit(), &schema, message)?)?;
+                writeln!(out, "{}", line(entry, span.commit(), message)?)?;
             }
         }
     }
@@ -180,7 +178,7 @@ fn summary(reading: &Reading) -> String {
 }
 
 /// Returns an entry as it is printed.
-fn line(entry: Entry, commit: u64, schema: &Schema, message: MessageId) -> std::result::Result<Object, DumpError> {
+fn line(entry: Entry, commit: u64, message: MessageId) -> std::result::Result<Object, DumpError> {
     let position = entry.position;
     let (change, data) = match Payload::of(entry)? {
         Payload::Nothing => (None, None),
@@ -198,7 +196,7 @@ fn line(entry: Entry, commit: u64, schema: &Schema, message: MessageId) -> std::
     let malformed = |error: &dyn std::error::Error| unreadable(LogEntryError::Malformed(error.to_string()));
     let (id, rest) = split(data).map_err(unreadable)?;
     let decoded = LogEntry::decode(rest.clone()).map_err(|error| malformed(&error))?;
-    let (kind, request) = match to_json::convert_oneof(schema, message, &rest).map_err(|error| malformed(&error))? {
+    let (kind, request) = match to_json::convert_oneof(message, &rest).map_err(|error| malformed(&error))? {
         Some((kind, json)) => (kind, Json::Raw(String::from_utf8(json).map_err(|error| malformed(&error))?)),
         None => (EMPTY, Json::Null),
     };

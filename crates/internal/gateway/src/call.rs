@@ -21,34 +21,25 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// Service that answers gRPC requests, and runs the tasks that serve WebSockets. The gateway finds it among the
 /// extensions of each HTTP request.
-pub trait GrpcService:
-    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
-    + Executor<BoxFuture<'static, ()>>
-    + Clone
-    + Send
-    + Sync
-    + 'static
-{
+///
+/// The gateway uses it as a trait object, so that it is compiled only once.
+pub trait GrpcService: Send + Sync + 'static {
+    /// Answers a gRPC request.
+    fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
+
+    /// Runs a task of the server.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
 }
 
-impl<S> GrpcService for S where
+impl<S> GrpcService for S
+where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
         + Executor<BoxFuture<'static, ()>>
         + Clone
         + Send
         + Sync
-        + 'static
+        + 'static,
 {
-}
-
-/// A [`GrpcService`] without its type, so that the gateway is compiled in this crate instead of the one that uses it.
-pub(crate) trait Calls: Send + Sync {
-    fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
-
-    fn spawn(&self, task: BoxFuture<'static, ()>);
-}
-
-impl<G: GrpcService> Calls for G {
     fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         let mut service = self.clone();
         Box::pin(async move { Service::call(&mut service, request).await.unwrap_or_else(|never| match never {}) })
@@ -60,7 +51,7 @@ impl<G: GrpcService> Calls for G {
 }
 
 /// The gRPC services for one HTTP request.
-pub(crate) type Grpc = Arc<dyn Calls>;
+pub(crate) type Grpc = Arc<dyn GrpcService>;
 
 /// Finds the gRPC services among the extensions of a request.
 pub(crate) type FindGrpc = fn(&Extensions) -> Option<Grpc>;

@@ -1,9 +1,9 @@
 //! Errors as JSON, in a form that clients of etcd 3.5 and 3.7 understand.
 
-use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use http::StatusCode;
 use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
-use http::{Response, StatusCode};
-use stentor_json::to_json::string;
+use serde_json::Value;
 use tonic::{Code, Status};
 
 /// Message of a call that exceeded its deadline: in gRPC, and in etcd's gateway.
@@ -37,49 +37,34 @@ fn message(status: &Status) -> &str {
 }
 
 /// Returns the response of a call that failed before its first answer.
-pub(crate) fn response(status: &Status) -> Response<Body> {
+pub(crate) fn response(status: &Status) -> Response {
     respond(status, json(status))
 }
 
 /// Returns the error of a call with one answer.
-pub(crate) fn json(status: &Status) -> Vec<u8> {
-    let mut body = br#"{"error":"#.to_vec();
-    string(message(status), &mut body);
-    body.extend_from_slice(format!(r#", "code":{}, "message":"#, status.code() as i32).as_bytes());
-    string(message(status), &mut body);
-    body.push(b'}');
-    body
+pub(crate) fn json(status: &Status) -> String {
+    let message = Value::from(message(status));
+    format!(r#"{{"error":{message}, "code":{}, "message":{message}}}"#, status.code() as i32)
 }
 
 /// Returns the response of a stream that failed before its first answer.
-pub(crate) fn stream_response(status: &Status) -> Response<Body> {
-    let mut line = stream_json(status);
-    line.push(b'\n');
-    respond(status, line)
+pub(crate) fn stream_response(status: &Status) -> Response {
+    respond(status, stream_json(status) + "\n")
 }
 
 /// Returns the last object of a stream that failed.
-pub(crate) fn stream_json(status: &Status) -> Vec<u8> {
+pub(crate) fn stream_json(status: &Status) -> String {
     let code = status.code() as i32;
     let (http_status, name) = http_status(status.code());
-    // etcd 3.7 sends only the first two fields; etcd 3.5 also sends the others.
-    let mut line = format!(r#"{{"error":{{"code":{code},"message":"#).into_bytes();
-    string(message(status), &mut line);
     let http_code = http_status.as_u16();
-    let rest = format!(r#","grpc_code":{code},"http_code":{http_code},"http_status":"{name}"}}}}"#);
-    line.extend_from_slice(rest.as_bytes());
-    line
+    let message = Value::from(message(status));
+    // etcd 3.7 sends only the first two fields; etcd 3.5 also sends the others.
+    let others = format!(r#""grpc_code":{code},"http_code":{http_code},"http_status":"{name}""#);
+    format!(r#"{{"error":{{"code":{code},"message":{message},{others}}}}}"#)
 }
 
-fn respond(status: &Status, body: Vec<u8>) -> Response<Body> {
-    let mut response = Response::new(Body::from(body));
-    *response.status_mut() = http_status(status.code()).0;
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    if status.code() == Code::Unauthenticated
-        && let Ok(reason) = HeaderValue::try_from(message(status))
-    {
-        headers.insert(WWW_AUTHENTICATE, reason);
-    }
-    response
+fn respond(status: &Status, body: String) -> Response {
+    let reason = HeaderValue::try_from(message(status)).ok().filter(|_| status.code() == Code::Unauthenticated);
+    let challenge = reason.map(|reason| [(WWW_AUTHENTICATE, reason)]);
+    (http_status(status.code()).0, [(CONTENT_TYPE, "application/json")], challenge, body).into_response()
 }

@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LOCATION};
 use http::request::Parts;
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode_str;
 use stentor_grpc::framing;
 use stentor_grpc::methods::METHODS;
 use stentor_invariants::bug;
 use stentor_json::from_json::{self, JsonError};
-use stentor_json::schema::{self, MessageId, Schema, SchemaError};
+use stentor_json::schema::{self, MessageId};
 use stentor_json::to_json::{PieceWriter, Style};
-use stentor_proto::FILE_DESCRIPTORS;
 use stentor_transport::{Charge, JSON_FACTOR};
 use tonic::{Code, Status};
 
@@ -38,11 +38,10 @@ const WITHOUT_CODES: [&str; 2] = ["/v3lockpb.Lock/", "/v3electionpb.Election/"];
 /// Converts between HTTP requests and gRPC calls.
 #[derive(Debug)]
 pub(crate) struct Gateway {
-    schema: Schema,
     /// Methods by their path below `/v3/`.
     routes: HashMap<&'static str, Route>,
     max_message_bytes: usize,
-    pub(crate) find_grpc: FindGrpc,
+    find_grpc: FindGrpc,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -69,17 +68,23 @@ pub(crate) enum Splitting {
 }
 
 impl Gateway {
-    pub(crate) fn new(max_message_bytes: usize, find_grpc: FindGrpc) -> Result<Gateway, SchemaError> {
-        let schema = Schema::new(FILE_DESCRIPTORS)?;
+    pub(crate) fn new(max_message_bytes: usize, find_grpc: FindGrpc) -> Gateway {
         let mut routes = HashMap::new();
         for row in METHODS {
             for json_path in row.json_paths {
-                let unknown = || SchemaError::Unsupported(format!("{} is not declared", row.path));
-                let method = schema.method(row.path).ok_or_else(unknown)?;
+                let Some(method) = schema::Method::at(row.path) else { panic!("{} is not declared", row.path) };
                 routes.insert(*json_path, Route { grpc_path: row.path, method });
             }
         }
-        Ok(Gateway { schema, routes, max_message_bytes, find_grpc })
+        Gateway { routes, max_message_bytes, find_grpc }
+    }
+
+    /// Returns the services for a request.
+    pub(crate) fn grpc(&self, request: &Parts) -> Result<Grpc, Status> {
+        (self.find_grpc)(&request.extensions).ok_or_else(|| {
+            bug!("a request has no gRPC service");
+            Status::internal("the gateway has no services")
+        })
     }
 
     /// Returns the method of a path, with or without escapes.
@@ -87,30 +92,6 @@ impl Gateway {
         let path = percent_decode_str(path).decode_utf8().ok()?;
         let method = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
         self.routes.get(method).copied()
-    }
-
-    /// Converts the first object in `json` to a framed message. Empty input is treated as an empty object.
-    fn message(&self, id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
-        let mut framed = Vec::with_capacity(json.len());
-        framing::append(&mut framed, |to| {
-            if json.trim_ascii().is_empty() {
-                return Ok(());
-            }
-            from_json::convert(&self.schema, id, json, to).map(|_| ())
-        })
-        .map_err(malformed_request)?;
-        Ok(framed)
-    }
-
-    /// Converts all objects in `json` to framed messages.
-    pub(crate) fn messages(&self, id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status> {
-        let mut framed = Vec::with_capacity(json.len());
-        while !json.trim_ascii().is_empty() {
-            let used = framing::append(&mut framed, |to| from_json::convert(&self.schema, id, json, to))
-                .map_err(malformed_request)?;
-            json = json.get(used..).unwrap_or_default();
-        }
-        Ok(framed)
     }
 
     /// Converts the answers of a stream while they arrive. The result ends after its first error.
@@ -125,7 +106,7 @@ impl Gateway {
             while let Some(length) = answers.begin().await? {
                 let (mut json, mut charge) = (buffer(length), account.for_response());
                 json.extend_from_slice(br#"{"result":"#);
-                let mut writer = PieceWriter::new(&self.schema, message, length, Style::Compact, &mut json);
+                let mut writer = PieceWriter::new( message, length, Style::Compact, &mut json);
                 let mut is_whole = splitting == Splitting::Reluctantly;
                 while !answers.convert(&mut writer, &mut json).await? {
                     charge.set(json.len());
@@ -147,46 +128,9 @@ impl Gateway {
         self.max_message_bytes.saturating_mul(JSON_FACTOR)
     }
 
-    /// Converts an HTTP request to a gRPC request.
-    async fn request(&self, route: Route, parts: Parts, body: Body) -> Result<Request<Body>, Status> {
-        // The transport has received the body, within its limits.
-        let json = body.collect().await.map_err(|error| Status::from_error(error.into()))?.to_bytes();
-        let messages = match route.method.client_streams {
-            true => self.messages(route.method.input, &json)?,
-            false => self.message(route.method.input, &json)?,
-        };
-        call::request(parts, route.grpc_path, Body::from(messages))
-    }
-
-    /// Makes a call with one answer.
-    async fn unary(
-        self: Arc<Self>,
-        grpc: Grpc,
-        route: Route,
-        request: Request<Body>,
-    ) -> Result<Response<Body>, Status> {
-        let mut answers = Answers::of(grpc, request).await?;
-        let Some(length) = answers.begin().await? else { return Err(Status::internal("the service sent no answer")) };
-        let mut charge = answers.account().for_response();
-        let mut pieces = answer(self, route.method.output, answers, length);
-        if length > WHOLE_BYTES {
-            return Ok(json_response(Body::from_stream(pieces)));
-        }
-        let mut json = pieces.next().await.transpose()?.unwrap_or_default();
-        while let Some(piece) = pieces.next().await {
-            json.append(&mut piece?);
-            charge.set(json.len());
-        }
-        Ok(json_response(Body::from(json)))
-    }
-
-    /// Makes a call with any number of answers. The headers are sent with the first one.
-    async fn stream(
-        self: Arc<Self>,
-        grpc: Grpc,
-        route: Route,
-        request: Request<Body>,
-    ) -> Result<Response<Body>, Status> {
+    /// Makes a call with any number of answers. The headers wait for the first one, so that a refused call gets the HTTP
+    /// status of its error.
+    async fn stream(self: Arc<Self>, grpc: Grpc, route: Route, request: Request<Body>) -> Result<Response, Status> {
         let mut answers = Answers::of(grpc, request).await?;
         if answers.next_length().await?.is_none() {
             return Ok(Response::default());
@@ -196,36 +140,83 @@ impl Gateway {
 }
 
 /// Handles a request below `/v3/`.
-pub(crate) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response<Body> {
+pub(crate) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
+    handle(gateway, request).await.unwrap_or_else(|status| error::response(&status))
+}
+
+async fn handle(gateway: Arc<Gateway>, request: Request<Body>) -> Result<Response, Status> {
     let (parts, body) = request.into_parts();
     if let Some(location) = redirect(parts.uri.path()) {
-        return location;
+        return Ok(location);
     }
-    let Some(grpc) = (gateway.find_grpc)(&parts.extensions) else {
-        bug!("a request has no gRPC service");
-        return error::response(&Status::internal("the gateway has no services"));
-    };
+    let grpc = gateway.grpc(&parts)?;
     let route = gateway.route(parts.uri.path());
+    // Before the checks below: a WebSocket begins with GET, and gets its errors as messages.
     if websocket::is_requested(&parts.headers) {
-        return websocket::accept(gateway, grpc, route, parts);
+        return Ok(websocket::accept(gateway, grpc, route, parts));
     }
-    let Some(route) = route else {
-        return error::response(&Status::not_found("Not Found"));
-    };
+    let route = route.ok_or_else(|| Status::not_found("Not Found"))?;
     if parts.method != Method::POST {
-        return error::response(&Status::unimplemented("Method Not Allowed"));
+        return Err(Status::unimplemented("Method Not Allowed"));
     }
-    let request = match gateway.request(route, parts, body).await {
-        Ok(request) => request,
-        Err(status) => return error::response(&status),
-    };
+    let request = grpc_request(route, parts, body).await?;
     if route.method.client_streams || route.method.server_streams {
         let response = gateway.stream(grpc, route, request).await;
-        response.unwrap_or_else(|status| error::stream_response(&without_code(route, status)))
+        Ok(response.unwrap_or_else(|status| error::stream_response(&without_code(route, status))))
     } else {
-        let response = gateway.unary(grpc, route, request).await;
-        response.unwrap_or_else(|status| error::response(&without_code(route, status)))
+        unary(grpc, route, request).await.map_err(|status| without_code(route, status))
     }
+}
+
+/// Converts the first object in `json` to a framed message. Empty input is treated as an empty object.
+fn message(id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
+    let mut framed = Vec::with_capacity(json.len());
+    framing::append(&mut framed, |to| {
+        if json.trim_ascii().is_empty() {
+            return Ok(());
+        }
+        from_json::convert(id, json, to).map(|_| ())
+    })
+    .map_err(malformed_request)?;
+    Ok(framed)
+}
+
+/// Converts all objects in `json` to framed messages.
+pub(crate) fn messages(id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status> {
+    let mut framed = Vec::with_capacity(json.len());
+    while !json.trim_ascii().is_empty() {
+        let used = framing::append(&mut framed, |to| from_json::convert(id, json, to)).map_err(malformed_request)?;
+        json = json.get(used..).unwrap_or_default();
+    }
+    Ok(framed)
+}
+
+/// Converts an HTTP request to a gRPC request.
+async fn grpc_request(route: Route, parts: Parts, body: Body) -> Result<Request<Body>, Status> {
+    // The transport has received the body, within its limits.
+    let json = body.collect().await.map_err(|error| Status::from_error(error.into()))?.to_bytes();
+    let messages = match route.method.client_streams {
+        true => messages(route.method.input, &json)?,
+        false => message(route.method.input, &json)?,
+    };
+    call::request(parts, route.grpc_path, Body::from(messages))
+}
+
+/// Makes a call with one answer.
+async fn unary(grpc: Grpc, route: Route, request: Request<Body>) -> Result<Response, Status> {
+    let mut answers = Answers::of(grpc, request).await?;
+    let Some(length) = answers.begin().await? else { return Err(Status::internal("the service sent no answer")) };
+    let mut charge = answers.account().for_response();
+    let mut pieces = answer(route.method.output, answers, length);
+    if length > WHOLE_BYTES {
+        return Ok(json_response(Body::from_stream(pieces)));
+    }
+    let mut json = pieces.next().await.transpose()?.unwrap_or_default();
+    while let Some(piece) = pieces.next().await {
+        json.append(&mut piece?);
+        charge.set(json.len());
+    }
+    Ok(json_response(Body::from(json)))
 }
 
 /// Replaces the code of an error by Unknown if etcd's service has no codes. Clients need some codes nevertheless: they
@@ -237,7 +228,7 @@ fn without_code(route: Route, status: Status) -> Status {
 }
 
 /// Redirects a path with superfluous slashes, or without the last one, as Go's HTTP server does.
-fn redirect(path: &str) -> Option<Response<Body>> {
+fn redirect(path: &str) -> Option<Response> {
     if path != "/v3" && !path.contains("//") {
         return None;
     }
@@ -248,13 +239,10 @@ fn redirect(path: &str) -> Option<Response<Body>> {
     if clean == "/v3" {
         clean.push('/');
     }
-    let mut response = Response::default();
-    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    response.headers_mut().insert(LOCATION, HeaderValue::try_from(clean).ok()?);
-    Some(response)
+    Some((StatusCode::TEMPORARY_REDIRECT, [(LOCATION, clean)]).into_response())
 }
 
-fn json_response(body: Body) -> Response<Body> {
+fn json_response(body: Body) -> Response {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -273,19 +261,14 @@ fn buffer(length: usize) -> Vec<u8> {
 }
 
 /// Converts the only answer of a call, which has `length` bytes, while it arrives.
-fn answer(
-    gateway: Arc<Gateway>,
-    message: MessageId,
-    mut answers: Answers,
-    length: usize,
-) -> BoxStream<'static, Result<Vec<u8>, Status>> {
+fn answer(message: MessageId, mut answers: Answers, length: usize) -> BoxStream<'static, Result<Vec<u8>, Status>> {
     Box::pin(async_stream::try_stream! {
         let mut json = buffer(length);
-        let mut writer = PieceWriter::new(&gateway.schema, message, length, Style::Spaced, &mut json);
+        let mut writer = PieceWriter::new( message, length, Style::Spaced, &mut json);
         while !answers.convert(&mut writer, &mut json).await? {
             yield std::mem::take(&mut json);
         }
-        // The status follows the answer.
+        // The status follows the answer. Wait for it first, or a failed call would leave the client with complete JSON.
         answers.begin().await?;
         yield json;
     })
@@ -307,7 +290,7 @@ fn lines(mut pieces: BoxStream<'static, Result<Piece, Status>>) -> impl Stream<I
                     yield Err(status);
                     break;
                 }
-                Err(status) => error::stream_json(&status),
+                Err(status) => error::stream_json(&status).into(),
             };
             if !is_within_line {
                 json.push(b'\n');

@@ -24,26 +24,21 @@ use axum::Router;
 use axum::routing::any;
 
 pub use call::GrpcService;
-pub use stentor_json::schema::SchemaError;
 
 use call::FindGrpc;
 use gateway::Gateway;
 
 /// Returns the HTTP endpoints of the gateway. Each request must have a `G` among its extensions, whose services accept
 /// messages of up to `max_message_bytes`.
-///
-/// # Errors
-/// Returns an error if the protocol has a type that the gateway doesn't support, which is an error in the build.
-pub fn router<G: GrpcService>(max_message_bytes: usize) -> Result<Router, SchemaError> {
+pub fn router<G: GrpcService + Clone>(max_message_bytes: usize) -> Router {
     routes(max_message_bytes, |extensions| Some(Arc::new(extensions.get::<G>()?.clone())))
 }
 
-fn routes(max_message_bytes: usize, find_grpc: FindGrpc) -> Result<Router, SchemaError> {
-    let gateway = Arc::new(Gateway::new(max_message_bytes, find_grpc)?);
+fn routes(max_message_bytes: usize, find_grpc: FindGrpc) -> Router {
+    let gateway = Arc::new(Gateway::new(max_message_bytes, find_grpc));
     let mut router = Router::new();
     for path in ["/v3", "/v3/", "/v3/{*method}", "/v3beta/", "/v3beta/{*method}"] {
         router = router.route(path, any(gateway::serve));
     }
-    router = router.route("/watch", any(watch::serve));
-    Ok(router.with_state(gateway))
+    router.route("/watch", any(watch::serve)).with_state(gateway)
 }

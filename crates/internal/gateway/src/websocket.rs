@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
+use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use futures::channel::mpsc;
 use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
@@ -31,7 +32,7 @@ use tonic::Status;
 use crate::answers::Answers;
 use crate::call::{self, Grpc};
 use crate::error;
-use crate::gateway::{Gateway, Piece, Route, Splitting};
+use crate::gateway::{Gateway, Piece, Route, Splitting, messages};
 
 /// Subprotocol that announces a token. Browsers can't set other headers.
 const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
@@ -72,19 +73,14 @@ pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
 /// Accepts a WebSocket, and serves it in a task of the server. `route` is `None` for an unknown path.
 pub(crate) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mut request: Parts) -> Response<Body> {
     let key = request.headers.get(SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes()));
-    let key = key.and_then(|key| HeaderValue::try_from(key).ok());
     let (Some(key), Some(upgrade)) = (key, request.extensions.remove::<OnUpgrade>()) else {
         return error::response(&Status::invalid_argument("the request can't be upgraded to a websocket"));
     };
-    let mut response = Response::default();
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let headers = response.headers_mut();
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(SEC_WEBSOCKET_ACCEPT, key);
+    let headers = [(UPGRADE, "websocket"), (CONNECTION, "Upgrade"), (SEC_WEBSOCKET_ACCEPT, &key)];
+    let mut response = (StatusCode::SWITCHING_PROTOCOLS, headers).into_response();
     if let Some(token) = token(&request.headers) {
         request.headers.insert(AUTHORIZATION, token);
-        headers.insert(SEC_WEBSOCKET_PROTOCOL, BEARER);
+        response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, BEARER);
     }
     let spawner = grpc.clone();
     spawner.spawn(Box::pin(async move {
@@ -139,7 +135,7 @@ where
         Some(route) => {
             let (requests, body) = mpsc::channel(0);
             tokio::select! {
-                () = receive(gateway, route, from_client, requests) => None,
+                () = receive( route, from_client, requests) => None,
                 result = answer(gateway, grpc, route, request, Body::from_stream(body), &mut to_client) => {
                     result.err().map(|status| error::stream_json(&status))
                 }
@@ -148,21 +144,20 @@ where
     };
     if let Some(text) = last {
         // The client may have left.
-        let _ = to_client.send(message(text)).await;
+        let _ = to_client.send(Message::text(text)).await;
     }
     let _ = to_client.close().await;
 }
 
 /// Passes requests to the call until the client closes the connection. A malformed request ends the call.
 async fn receive(
-    gateway: &Gateway,
     route: Route,
     mut from_client: impl Stream<Item = Result<Message, Error>> + Unpin,
     mut requests: mpsc::Sender<Result<Bytes, Status>>,
 ) {
     while let Some(Ok(message)) = from_client.next().await {
         if let Message::Text(_) | Message::Binary(_) = message {
-            let messages = gateway.messages(route.method.input, &message.into_data()).map(Bytes::from);
+            let messages = messages(route.method.input, &message.into_data()).map(Bytes::from);
             // The call may have ended.
             let _ = requests.send(messages).await;
         }
@@ -183,6 +178,7 @@ async fn answer(
     let mut kind = Data::Text;
     while let Some(piece) = pieces.next().await {
         let Piece { json, is_last, charge: _charge } = match piece {
+            // An error message can't be sent between the fragments of another message (RFC 6455, section 5.4).
             Err(_) if kind == Data::Continue => break,
             piece => piece?,
         };
@@ -197,9 +193,4 @@ async fn answer(
         }
     }
     Ok(())
-}
-
-fn message(json: Vec<u8>) -> Message {
-    // JSON is UTF-8.
-    Message::text(String::from_utf8_lossy(&json).into_owned())
 }

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use crate::schema::{Field, Kind, Message, MessageId, Schema};
+use crate::schema::{Field, Kind, Message, MessageId};
 
 /// Largest integer up to which a floating-point number represents every integer.
 const MAX_EXACT: f64 = 9_007_199_254_740_992.0;
@@ -60,9 +60,9 @@ impl From<serde_json::Error> for JsonError {
 /// # Errors
 /// Returns an error if the text doesn't begin with an object, or if a value doesn't fit its field. `to` then has an
 /// incomplete message.
-pub fn convert(schema: &Schema, message: MessageId, json: &[u8], to: &mut Vec<u8>) -> Result<usize, JsonError> {
+pub fn convert(message: MessageId, json: &[u8], to: &mut Vec<u8>) -> Result<usize, JsonError> {
     let mut objects = serde_json::Deserializer::from_slice(json);
-    MessageWriter { schema, message: schema.message(message), to }.deserialize(&mut objects)?;
+    MessageWriter { message: message.get(), to }.deserialize(&mut objects)?;
     Ok(objects.into_iter::<IgnoredAny>().byte_offset())
 }
 
@@ -86,8 +86,7 @@ fn delimited<T, E>(to: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Result<
 
 /// Writes an object as a message.
 struct MessageWriter<'w> {
-    schema: &'w Schema,
-    message: &'w Message,
+    message: &'static Message,
     to: &'w mut Vec<u8>,
 }
 
@@ -117,8 +116,7 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
                 return Err(A::Error::custom(format_args!("duplicate field {:?}", field.name)));
             }
             seen |= 1 << index;
-            let is_given =
-                object.next_value_seed(ValueWriter { schema: self.schema, field, is_element: false, to: self.to })?;
+            let is_given = object.next_value_seed(ValueWriter { field, is_element: false, to: self.to })?;
             if let Some(oneof) = field.oneof.filter(|_| is_given) {
                 if oneofs & 1 << oneof != 0 {
                     let message = &self.message.name;
@@ -135,18 +133,18 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
 }
 
 /// Reads a name, and finds the field of the message that has it.
-struct Name<'w>(&'w Message);
+struct Name(&'static Message);
 
-impl<'de, 'w> DeserializeSeed<'de> for Name<'w> {
-    type Value = Option<(usize, &'w Field)>;
+impl<'de> DeserializeSeed<'de> for Name {
+    type Value = Option<(usize, &'static Field)>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
         json.deserialize_str(self)
     }
 }
 
-impl<'w> Visitor<'_> for Name<'w> {
-    type Value = Option<(usize, &'w Field)>;
+impl Visitor<'_> for Name {
+    type Value = Option<(usize, &'static Field)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("the name of a field")
@@ -159,8 +157,7 @@ impl<'w> Visitor<'_> for Name<'w> {
 
 /// Writes a value as a field. Returns whether there is one: null and unknown enum names count as not given.
 struct ValueWriter<'w> {
-    schema: &'w Schema,
-    field: &'w Field,
+    field: &'static Field,
     /// True for an element of a list.
     is_element: bool,
     to: &'w mut Vec<u8>,
@@ -170,16 +167,9 @@ impl ValueWriter<'_> {
     fn invalid<E: Error>(&self, value: impl fmt::Display) -> E {
         let kind = match self.field.kind {
             _ if self.is_list() => "repeated",
-            Kind::Bool => "bool",
-            Kind::Int32 => "int32",
-            Kind::Int64 => "int64",
-            Kind::Uint32 => "uint32",
-            Kind::Uint64 => "uint64",
-            Kind::Fixed64 => "fixed64",
-            Kind::String => "string",
-            Kind::Bytes => "bytes",
             Kind::Enum(_) => "enum",
             Kind::Message(_) => "message",
+            scalar => &format!("{scalar:?}").to_lowercase(),
         };
         E::custom(format_args!("invalid value for {kind} field {}: {value}", self.field.name))
     }
@@ -286,7 +276,7 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
         match self.field.kind {
             _ if self.is_list() => Err(self.invalid(format_args!("{text:?}"))),
             Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 => self.parse(text),
-            Kind::Enum(id) => match self.schema.enumeration(id).number(text) {
+            Kind::Enum(id) => match id.number(text) {
                 Some(number) => self.integer(number.into(), number),
                 None => Ok(false),
             },
@@ -311,8 +301,8 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
         if !self.is_list() {
             return Err(self.invalid("a list"));
         }
-        let ValueWriter { schema, field, to, .. } = self;
-        while list.next_element_seed(ValueWriter { schema, field, is_element: true, to: &mut *to })?.is_some() {}
+        let ValueWriter { field, to, .. } = self;
+        while list.next_element_seed(ValueWriter { field, is_element: true, to: &mut *to })?.is_some() {}
         Ok(true)
     }
 
@@ -322,8 +312,7 @@ impl<'de> Visitor<'de> for ValueWriter<'_> {
             return Err(self.invalid("an object"));
         }
         self.key(WireType::LengthDelimited);
-        let (schema, message) = (self.schema, self.schema.message(id));
-        delimited(self.to, |to| MessageWriter { schema, message, to }.visit_map(object))?;
+        delimited(self.to, |to| MessageWriter { message: id.get(), to }.visit_map(object))?;
         Ok(true)
     }
 }
@@ -344,17 +333,16 @@ fn decode_base64(text: &str, to: &mut Vec<u8>) -> Result<(), NotBase64> {
 
 #[cfg(test)]
 mod tests {
-    use stentor_proto::FILE_DESCRIPTORS;
     use stentor_proto::etcdserverpb::range_request::SortOrder;
     use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
 
     use super::*;
+    use crate::schema::Method;
 
     fn message<M: prost::Message + Default>(method: &str, json: &str) -> Result<M, String> {
-        let schema = Schema::new(FILE_DESCRIPTORS).unwrap();
         let mut wire = Vec::new();
-        let method = schema.method(&format!("/etcdserverpb.KV/{method}")).unwrap();
-        convert(&schema, method.input, json.as_bytes(), &mut wire).map_err(|error| error.to_string())?;
+        let method = Method::at(&format!("/etcdserverpb.KV/{method}")).unwrap();
+        convert(method.input, json.as_bytes(), &mut wire).map_err(|error| error.to_string())?;
         Ok(M::decode(&wire[..]).unwrap())
     }
 

@@ -1,38 +1,33 @@
 //! Tables of the messages, enums and methods of the protocol, built once from its file descriptors.
+//!
+//! The descriptors are compiled in. If they have something that can't be converted, the first use panics, and so does
+//! every test of the conversion.
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+use stentor_proto::FILE_DESCRIPTORS;
 
 /// Maximum number of fields of a message, so that a set of fields fits into an integer.
 const MAX_FIELDS: usize = 64;
 
-/// The file descriptors can't be converted to tables.
-#[derive(Debug, thiserror::Error)]
-pub enum SchemaError {
-    /// The file descriptors are damaged.
-    #[error("malformed file descriptors: {0}")]
-    Malformed(#[from] prost::DecodeError),
-    /// The protocol uses something that can't be converted.
-    #[error("the protocol can't be converted to JSON: {0}")]
-    Unsupported(String),
-}
+static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::new);
 
-/// Messages, enums and methods of the services.
-#[derive(Debug)]
-pub struct Schema {
+struct Schema {
     messages: Vec<Message>,
-    enums: Vec<Enum>,
+    /// The names and numbers of each enum.
+    enums: Vec<Vec<(String, i32)>>,
     methods: HashMap<String, Method>,
 }
 
-/// Identifies a message of a [`Schema`].
+/// Identifies a message of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageId(usize);
 
-/// Identifies an enum of a [`Schema`].
+/// Identifies an enum of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EnumId(usize);
 
@@ -90,65 +85,53 @@ impl Kind {
     }
 }
 
-#[derive(Debug)]
-pub(crate) struct Enum {
-    values: Vec<(String, i32)>,
-}
-
 impl Schema {
-    /// Builds the tables from an encoded `FileDescriptorSet`.
-    ///
-    /// # Errors
-    /// Returns an error if the descriptors are damaged, or use a type that is not supported.
-    pub fn new(descriptors: &[u8]) -> Result<Schema, SchemaError> {
-        let files = FileDescriptorSet::decode(descriptors)?.file;
+    fn new() -> Schema {
+        let Ok(FileDescriptorSet { file: files }) = FileDescriptorSet::decode(FILE_DESCRIPTORS) else {
+            panic!("the file descriptors are damaged");
+        };
         let mut declared = Declared::default();
         for file in &files {
-            let scope = format!(".{}", file.package());
-            declared.add(&scope, &file.message_type, &file.enum_type);
+            declared.add(file.package(), &file.message_type, &file.enum_type);
         }
-        let messages = declared.messages.iter().map(|(name, message)| declared.message(name, message));
-        let mut schema = Schema {
-            messages: messages.collect::<Result<_, _>>()?,
-            enums: declared.enums.iter().map(|(_, declared)| Enum::new(declared)).collect(),
-            methods: HashMap::new(),
-        };
-        for (file, service) in files.iter().flat_map(|file| file.service.iter().map(move |service| (file, service))) {
-            for method in &service.method {
-                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let method = Method {
-                    input: declared.message_id(method.input_type())?,
-                    output: declared.message_id(method.output_type())?,
-                    client_streams: method.client_streaming(),
-                    server_streams: method.server_streaming(),
-                };
-                schema.methods.insert(path, method);
+        let mut methods = HashMap::new();
+        for file in &files {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    let method = Method {
+                        input: declared.message_id(method.input_type()),
+                        output: declared.message_id(method.output_type()),
+                        client_streams: method.client_streaming(),
+                        server_streams: method.server_streaming(),
+                    };
+                    methods.insert(path, method);
+                }
             }
         }
-        Ok(schema)
+        let messages = declared.messages.iter().map(|(name, message)| declared.message(name, message));
+        let enums = declared.enums.iter().map(|(_, declared)| {
+            declared.value.iter().map(|value| (value.name().to_owned(), value.number())).collect()
+        });
+        Schema { messages: messages.collect(), enums: enums.collect(), methods }
     }
+}
 
+impl Method {
     /// Returns the method with a gRPC path such as `/etcdserverpb.KV/Range`.
-    pub fn method(&self, path: &str) -> Option<Method> {
-        self.methods.get(path).copied()
+    pub fn at(path: &str) -> Option<Method> {
+        SCHEMA.methods.get(path).copied()
     }
+}
 
+impl MessageId {
     /// Returns the message with a full name such as `etcdserverpb.PutRequest`.
-    pub fn message_named(&self, name: &str) -> Option<MessageId> {
-        self.messages.iter().position(|message| message.name == name).map(MessageId)
+    pub fn named(name: &str) -> Option<MessageId> {
+        SCHEMA.messages.iter().position(|message| message.name == name).map(MessageId)
     }
 
-    pub(crate) fn message(&self, MessageId(index): MessageId) -> &Message {
-        &self.messages[index]
-    }
-
-    pub(crate) fn enumeration(&self, EnumId(index): EnumId) -> &Enum {
-        &self.enums[index]
-    }
-
-    #[cfg(test)]
-    pub(crate) fn messages(&self) -> impl Iterator<Item = (MessageId, &Message)> {
-        self.messages.iter().enumerate().map(|(index, message)| (MessageId(index), message))
+    pub(crate) fn get(self) -> &'static Message {
+        &SCHEMA.messages[self.0]
     }
 }
 
@@ -163,21 +146,17 @@ impl Message {
     }
 }
 
-impl Enum {
-    fn new(declared: &EnumDescriptorProto) -> Enum {
-        Enum { values: declared.value.iter().map(|value| (value.name().to_owned(), value.number())).collect() }
-    }
-
+impl EnumId {
     pub(crate) fn number(&self, name: &str) -> Option<i32> {
-        self.values.iter().find(|(known, _)| known == name).map(|(_, number)| *number)
+        SCHEMA.enums[self.0].iter().find(|(known, _)| known == name).map(|(_, number)| *number)
     }
 
     pub(crate) fn name(&self, number: i32) -> Option<&str> {
-        self.values.iter().find(|(_, known)| *known == number).map(|(name, _)| name.as_str())
+        SCHEMA.enums[self.0].iter().find(|(_, known)| *known == number).map(|(name, _)| name.as_str())
     }
 }
 
-/// The declarations of all files with their full names, which begin with a dot. Their positions are their ids.
+/// The declarations of all files with their full names. Their positions are their ids.
 #[derive(Default)]
 struct Declared<'d> {
     messages: Vec<(String, &'d DescriptorProto)>,
@@ -194,19 +173,16 @@ impl<'d> Declared<'d> {
         }
     }
 
-    fn message_id(&self, name: &str) -> Result<MessageId, SchemaError> {
-        position(&self.messages, name).map(MessageId)
+    fn message_id(&self, name: &str) -> MessageId {
+        MessageId(position(&self.messages, name))
     }
 
-    fn message(&self, name: &str, message: &DescriptorProto) -> Result<Message, SchemaError> {
-        if message.field.len() > MAX_FIELDS {
-            return Err(SchemaError::Unsupported(format!("{name} has more than {MAX_FIELDS} fields")));
-        }
-        let fields = message.field.iter().map(|field| self.field(name, field));
-        Ok(Message { name: name.trim_start_matches('.').to_owned(), fields: fields.collect::<Result<_, _>>()? })
+    fn message(&self, name: &str, message: &DescriptorProto) -> Message {
+        assert!(message.field.len() <= MAX_FIELDS, "{name} has more than {MAX_FIELDS} fields");
+        Message { name: name.to_owned(), fields: message.field.iter().map(|field| self.field(field)).collect() }
     }
 
-    fn field(&self, message: &str, field: &FieldDescriptorProto) -> Result<Field, SchemaError> {
+    fn field(&self, field: &FieldDescriptorProto) -> Field {
         let kind = match field.r#type() {
             Type::Bool => Kind::Bool,
             Type::Int32 => Kind::Int32,
@@ -216,48 +192,41 @@ impl<'d> Declared<'d> {
             Type::Fixed64 => Kind::Fixed64,
             Type::String => Kind::String,
             Type::Bytes => Kind::Bytes,
-            Type::Enum => Kind::Enum(position(&self.enums, field.type_name()).map(EnumId)?),
-            Type::Message => Kind::Message(self.message_id(field.type_name())?),
-            other => {
-                let name = field.name();
-                return Err(SchemaError::Unsupported(format!("{message}.{name} has the type {}", other.as_str_name())));
-            }
+            Type::Enum => Kind::Enum(EnumId(position(&self.enums, field.type_name()))),
+            Type::Message => Kind::Message(self.message_id(field.type_name())),
+            other => panic!("the field {} has the unsupported type {other:?}", field.name()),
         };
-        Ok(Field {
+        Field {
             number: field.number().unsigned_abs(),
             name: field.name().to_owned(),
             json_name: field.json_name().to_owned(),
             kind,
             is_repeated: field.label() == Label::Repeated,
             oneof: field.oneof_index.map(i32::unsigned_abs),
-        })
+        }
     }
 }
 
-fn position<D>(declared: &[(String, D)], name: &str) -> Result<usize, SchemaError> {
-    let found = declared.iter().position(|(known, _)| known == name);
-    found.ok_or_else(|| SchemaError::Unsupported(format!("{name} is not declared")))
+/// Resolves a reference to a type, which is its full name after a dot.
+fn position<D>(declared: &[(String, D)], reference: &str) -> usize {
+    let name = reference.trim_start_matches('.');
+    declared.iter().position(|(known, _)| known == name).unwrap_or_else(|| panic!("{name} is not declared"))
 }
 
 #[cfg(test)]
 mod tests {
-    use stentor_proto::FILE_DESCRIPTORS;
 
     use super::*;
 
     #[test]
     fn fields_have_their_types_and_both_names() {
-        let schema = Schema::new(FILE_DESCRIPTORS).unwrap();
-        let range = schema.method("/etcdserverpb.KV/Range").unwrap();
-        let request = schema.message(range.input);
+        let range = Method::at("/etcdserverpb.KV/Range").unwrap();
+        let request = range.input.get();
         let (_, end) = request.field_named("rangeEnd").unwrap();
         assert_eq!((end.number, end.name.as_str(), end.kind), (2, "range_end", Kind::Bytes));
         assert!(request.field_named("RangeEnd").is_none());
         let (_, order) = request.field_named("sort_order").unwrap();
         let Kind::Enum(order) = order.kind else { panic!("{order:?}") };
-        assert_eq!(
-            (schema.enumeration(order).number("DESCEND"), schema.enumeration(order).name(1)),
-            (Some(2), Some("ASCEND"))
-        );
+        assert_eq!((order.number("DESCEND"), order.name(1)), (Some(2), Some("ASCEND")));
     }
 }

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::encoding::{WireType, decode_varint};
 
-use crate::schema::{Field, Kind, Message, MessageId, Schema};
+use crate::schema::{Field, Kind, Message, MessageId};
 
 /// White space after commas. etcd writes single answers and streams differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub enum Style {
 }
 
 impl Style {
-    fn comma(self) -> &'static [u8] {
+    fn comma(self) -> &'statictatic [u8] {
         match self {
             Style::Spaced => b", ",
             Style::Compact => b",",
@@ -30,32 +30,22 @@ impl Style {
 pub struct Malformed;
 
 /// Appends a complete message as a JSON object.
-pub fn convert(
-    schema: &Schema,
-    message: MessageId,
-    wire: &[u8],
-    style: Style,
-    to: &mut Vec<u8>,
-) -> Result<(), Malformed> {
-    let mut object = ObjectWriter::new(schema, message, style, to);
+pub fn convert(message: MessageId, wire: &[u8], style: Style, to: &mut Vec<u8>) -> Result<(), Malformed> {
+    let mut object = ObjectWriter::new(message, style, to);
     let used = object.push(wire, to)?;
     object.end(to);
     if used == wire.len() { Ok(()) } else { Err(Malformed) }
 }
 
 /// Returns the name and the JSON of the field that is set in the oneof of a message, if that field is a message.
-pub fn convert_oneof<'s>(
-    schema: &'s Schema,
-    message: MessageId,
-    mut wire: &[u8],
-) -> Result<Option<(&'s str, Vec<u8>)>, Malformed> {
+pub fn convert_oneof(message: MessageId, mut wire: &[u8]) -> Result<Option<(&'static str, Vec<u8>)>, Malformed> {
     while let Some((number, value)) = next_field(&mut wire)? {
-        let field = schema.message(message).field_numbered(number);
+        let field = message.get().field_numbered(number);
         if let (Some(Field { name, kind: Kind::Message(id), oneof: Some(_), .. }), Value::Delimited(wire)) =
             (field, value)
         {
             let mut json = Vec::new();
-            convert(schema, *id, wire, Style::Compact, &mut json)?;
+            convert(*id, wire, Style::Compact, &mut json)?;
             return Ok(Some((name, json)));
         }
     }
@@ -71,15 +61,15 @@ pub fn field_length(wire: &[u8]) -> Result<Option<usize>, Malformed> {
 /// Writes a message as a JSON object while it arrives. Of the messages within it, too, only the current string or byte
 /// string has to be in memory.
 #[derive(Debug)]
-pub struct PieceWriter<'s> {
+pub struct PieceWriter {
     /// The unfinished objects, outermost first, each with the number of bytes that remain of it after those within it.
-    open: Vec<(ObjectWriter<'s>, usize)>,
+    open: Vec<(ObjectWriter, usize)>,
 }
 
-impl<'s> PieceWriter<'s> {
+impl PieceWriter {
     /// Appends the start of a message of `length` bytes.
-    pub fn new(schema: &'s Schema, message: MessageId, length: usize, style: Style, to: &mut Vec<u8>) -> Self {
-        PieceWriter { open: vec![(ObjectWriter::new(schema, message, style, to), length)] }
+    pub fn new(message: MessageId, length: usize, style: Style, to: &mut Vec<u8>) -> Self {
+        PieceWriter { open: vec![(ObjectWriter::new(message, style, to), length)] }
     }
 
     /// Appends as much of `wire` as possible, and returns the number of bytes that this takes.
@@ -116,20 +106,19 @@ impl<'s> PieceWriter<'s> {
 
 /// Writes a message as a JSON object, field by field. Elements of a list must follow each other.
 #[derive(Debug)]
-struct ObjectWriter<'s> {
-    schema: &'s Schema,
-    message: &'s Message,
+struct ObjectWriter {
+    message: &'static Message,
     style: Style,
     is_empty: bool,
     /// Field number of the list that is being written.
     list: Option<u32>,
 }
 
-impl<'s> ObjectWriter<'s> {
+impl ObjectWriter {
     /// Appends the start of the object.
-    fn new(schema: &'s Schema, message: MessageId, style: Style, to: &mut Vec<u8>) -> ObjectWriter<'s> {
+    fn new(message: MessageId, style: Style, to: &mut Vec<u8>) -> ObjectWriter {
         to.push(b'{');
-        ObjectWriter { schema, message: schema.message(message), style, is_empty: true, list: None }
+        ObjectWriter { message: message.get(), style, is_empty: true, list: None }
     }
 
     /// Appends all fields that are complete in `wire`, and returns the number of bytes that they take.
@@ -152,7 +141,7 @@ impl<'s> ObjectWriter<'s> {
 
     /// If `wire` begins with the key and the length of a field that is a message, takes them and appends the start of
     /// that message. Returns its writer and its length.
-    fn enter(&mut self, wire: &mut &[u8], to: &mut Vec<u8>) -> Result<Option<(ObjectWriter<'s>, usize)>, Malformed> {
+    fn enter(&mut self, wire: &mut &[u8], to: &mut Vec<u8>) -> Result<Option<(ObjectWriter, usize)>, Malformed> {
         let Some(key) = varint(wire)?.filter(|key| key & 7 == WireType::LengthDelimited as u64) else {
             return Ok(None);
         };
@@ -162,7 +151,7 @@ impl<'s> ObjectWriter<'s> {
         };
         self.name(field, to);
         let length = usize::try_from(length).map_err(|_| Malformed)?;
-        Ok(Some((ObjectWriter::new(self.schema, *id, self.style, to), length)))
+        Ok(Some((ObjectWriter::new(*id, self.style, to), length)))
     }
 
     /// Appends the end of the object.
@@ -172,8 +161,8 @@ impl<'s> ObjectWriter<'s> {
 
     fn field(&mut self, field: &Field, value: Value<'_>, to: &mut Vec<u8>) -> Result<(), Malformed> {
         // Fields with their default value are omitted, except in a oneof.
-        if !field.is_repeated && field.oneof.is_none() && value.is_default() && !matches!(field.kind, Kind::Message(_))
-        {
+        let is_default = matches!(value, Value::Varint(0) | Value::Fixed64(0) | Value::Delimited([]));
+        if !field.is_repeated && field.oneof.is_none() && is_default && !matches!(field.kind, Kind::Message(_)) {
             return Ok(());
         }
         self.name(field, to);
@@ -219,14 +208,14 @@ impl<'s> ObjectWriter<'s> {
             }
             (Kind::Int32, Value::Varint(value)) => number(value as i32, to),
             (Kind::Uint32, Value::Varint(value)) => number(value as u32, to),
-            (Kind::Enum(id), Value::Varint(value)) => match self.schema.enumeration(id).name(value as i32) {
+            (Kind::Enum(id), Value::Varint(value)) => match id.name(value as i32) {
                 Some(name) => quoted(name, to),
                 None => number(value as i32, to),
             },
             (Kind::Bytes, Value::Delimited(bytes)) => base64(bytes, to),
             (Kind::String, Value::Delimited(text)) => string(&String::from_utf8_lossy(text), to),
-            (Kind::Message(id), Value::Delimited(wire)) => convert(self.schema, id, wire, self.style, to)?,
-            (_, Value::Varint(_) | Value::Fixed64(_) | Value::Delimited(_) | Value::Fixed32) => return Err(Malformed),
+            (Kind::Message(id), Value::Delimited(wire)) => convert(id, wire, self.style, to)?,
+            _ => return Err(Malformed),
         }
         Ok(())
     }
@@ -269,12 +258,6 @@ enum Value<'w> {
     Fixed64(u64),
     /// Only unknown fields have this type.
     Fixed32,
-}
-
-impl Value<'_> {
-    fn is_default(self) -> bool {
-        matches!(self, Value::Varint(0) | Value::Fixed64(0) | Value::Delimited([]))
-    }
 }
 
 /// Takes the next field and its number from `wire`. Returns `None`, without taking anything, if no field is complete.

@@ -147,6 +147,8 @@ impl Changes {
             self.pending.push_back(ChangesItem::Compacted { wanted, available });
         }
         let position = answer.header.unwrap_or_default().revision;
+        // Only an answer without events reports progress. The header of others has the store's revision, which may be
+        // ahead of events that are still to come.
         if !std::mem::take(&mut self.had_events) && !answer.canceled && position >= self.next {
             self.next = position + 1;
             self.pending.push_back(ChangesItem::Position(position));

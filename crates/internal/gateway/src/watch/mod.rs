@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
-use http::{Method, Request, Response, StatusCode};
-use stentor_invariants::bug;
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{Method, Request, StatusCode};
 use stentor_json::to_json::{base64, string};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
@@ -30,43 +31,34 @@ use query::{Encoding, Query};
 /// Interval of comments on an idle stream, which keep proxies from closing it.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-
 /// Handles a request for `/watch`.
-pub(crate) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response<Body> {
-    let (parts, _) = request.into_parts();
-    if parts.method != Method::GET {
-        return error::response(&Status::unimplemented("Method Not Allowed"));
-    }
-    let Some(grpc) = (gateway.find_grpc)(&parts.extensions) else {
-        bug!("a request has no gRPC service");
-        return error::response(&Status::internal("the gateway has no services"));
-    };
-    let query = match Query::parse(parts.uri.query().unwrap_or_default(), parts.headers.get(LAST_EVENT_ID)) {
-        Ok(query) => query,
-        Err(error) => return error::response(&Status::invalid_argument(error.to_string())),
-    };
-    let encoding = query.encoding;
-    let mut changes = Changes::new(grpc, parts, query.range, query.start);
-    if query.waits {
-        return poll(changes, encoding).await.unwrap_or_else(|status| error::response(&status));
-    }
-    match changes.open().await {
-        Ok(()) => event_stream(Body::from_stream(events(changes, encoding))),
-        // Browsers reconnect after the end of a stream, but not after an error.
-        Err(status) if status.code() == Code::Unavailable => event_stream(Body::from(comment(status.message()))),
-        Err(status) => error::response(&status),
-    }
+pub(crate) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
+    handle(&gateway, request.into_parts().0).await.unwrap_or_else(|status| error::response(&status))
 }
 
-fn event_stream(body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    // nginx would otherwise collect events before it passes them on.
-    headers.insert(HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
-    response
+async fn handle(gateway: &Gateway, request: Parts) -> Result<Response, Status> {
+    if request.method != Method::GET {
+        return Err(Status::unimplemented("Method Not Allowed"));
+    }
+    let query = Query::parse(request.uri.query().unwrap_or_default(), request.headers.get("last-event-id"))
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let mut changes = Changes::new(gateway.grpc(&request)?, request, query.range, query.start);
+    if query.waits {
+        return poll(changes, query.encoding).await;
+    }
+    let body = match changes.open().await {
+        Ok(()) => Body::from_stream(events(changes, query.encoding)),
+        // Browsers reconnect after the end of a stream, but not after an error.
+        Err(status) if status.code() == Code::Unavailable => Body::from(comment(status.message())),
+        Err(status) => return Err(status),
+    };
+    let headers = [
+        ("content-type", "text/event-stream"),
+        ("cache-control", "no-cache"),
+        // nginx would otherwise collect events before it passes them on.
+        ("x-accel-buffering", "no"),
+    ];
+    Ok((headers, body).into_response())
 }
 
 /// Returns a comment, which browsers ignore.
@@ -75,7 +67,7 @@ fn comment(text: &str) -> String {
 }
 
 /// Waits for the first revision with changes.
-async fn poll(mut changes: Changes, encoding: Encoding) -> Result<Response<Body>, Status> {
+async fn poll(mut changes: Changes, encoding: Encoding) -> Result<Response, Status> {
     let (status, body) = loop {
         match changes.next().await? {
             ChangesItem::Changed(revision) => {
@@ -93,10 +85,7 @@ async fn poll(mut changes: Changes, encoding: Encoding) -> Result<Response<Body>
             ChangesItem::Position(_) => {}
         }
     };
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response())
 }
 
 /// Returns a stream of server-sent events, one for each revision. The id of an event is its revision, where the browser
@@ -196,18 +185,14 @@ fn change(event: &Event, encoding: Encoding, json: &mut Vec<u8>) {
 
 /// Appends bytes as a member of an object. Bytes that are not text are in base64, under a name that says so.
 fn member(name: &str, bytes: &[u8], encoding: Encoding, to: &mut Vec<u8>) {
-    match (encoding, std::str::from_utf8(bytes)) {
-        (Encoding::Text, Ok(text)) => {
-            to.extend_from_slice(format!("\"{name}\":").as_bytes());
-            string(text, to);
-        }
-        (Encoding::Text, Err(_)) => {
-            to.extend_from_slice(format!("\"{name}_base64\":").as_bytes());
-            base64(bytes, to);
-        }
-        (Encoding::Base64, _) => {
-            to.extend_from_slice(format!("\"{name}\":").as_bytes());
-            base64(bytes, to);
-        }
+    let (suffix, text) = match (encoding, str::from_utf8(bytes)) {
+        (Encoding::Text, Ok(text)) => ("", Some(text)),
+        (Encoding::Text, Err(_)) => ("_base64", None),
+        (Encoding::Base64, _) => ("", None),
+    };
+    to.extend_from_slice(format!("\"{name}{suffix}\":").as_bytes());
+    match text {
+        Some(text) => string(text, to),
+        None => base64(bytes, to),
     }
 }

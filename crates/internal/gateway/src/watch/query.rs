@@ -19,9 +19,8 @@ pub(super) enum QueryError {
 }
 
 /// Encoding of keys and values in the response.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encoding {
-    #[default]
     Text,
     Base64,
 }
@@ -41,7 +40,7 @@ impl Query {
     /// precedence over the first revision in the query.
     pub(super) fn parse(query: &str, last_event: Option<&HeaderValue>) -> Result<Query, QueryError> {
         let (mut key, mut end, mut prefix) = (None, None, None);
-        let (mut start, mut waits, mut encoding) = (0, false, Encoding::default());
+        let (mut start, mut waits, mut encoding) = (0, false, Encoding::Text);
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let value = decoded(value);
@@ -50,11 +49,12 @@ impl Query {
                 "range_end" => end = Some(value),
                 "prefix" => prefix = Some(value),
                 "rev" => start = revision("rev", &value)?,
-                "wait" => waits = chosen("wait", &value, &[("true", true), ("false", false)], "true or false")?,
-                "encoding" => {
-                    let choices = [("text", Encoding::Text), ("base64", Encoding::Base64)];
-                    encoding = chosen("encoding", &value, &choices, "text or base64")?;
-                }
+                "wait" if value == "true" => waits = true,
+                "wait" if value == "false" => waits = false,
+                "wait" => return Err(invalid("wait", &value, "true or false")),
+                "encoding" if value == "text" => encoding = Encoding::Text,
+                "encoding" if value == "base64" => encoding = Encoding::Base64,
+                "encoding" => return Err(invalid("encoding", &value, "text or base64")),
                 _ => return Err(QueryError::Unknown(name.to_owned())),
             }
         }
@@ -83,16 +83,6 @@ fn invalid(name: &'static str, value: &[u8], expected: &'static str) -> QueryErr
 fn revision(name: &'static str, value: &[u8]) -> Result<i64, QueryError> {
     let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     number.filter(|revision| *revision >= 0).ok_or_else(|| invalid(name, value, "a revision"))
-}
-
-fn chosen<T: Copy>(
-    name: &'static str,
-    value: &[u8],
-    choices: &[(&str, T)],
-    expected: &'static str,
-) -> Result<T, QueryError> {
-    let choice = choices.iter().find(|(text, _)| text.as_bytes() == value);
-    choice.map(|(_, choice)| *choice).ok_or_else(|| invalid(name, value, expected))
 }
 
 #[cfg(test)]

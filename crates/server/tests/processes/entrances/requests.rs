@@ -1,11 +1,8 @@
 //! Requests for each method, written in JSON, and the data that makes them expensive.
 
-use std::sync::LazyLock;
-
 use prost_types::FieldDescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
 use stentor_grpc::{Method, framing};
-use stentor_json::schema::Schema;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -173,10 +170,9 @@ fn templates(types: &[&str]) -> Vec<String> {
 
 /// Converts a request to protobuf. Requests for gRPC's own methods aren't JSON, but the name of a service.
 pub(super) fn message(path: &str, json: &str) -> Vec<u8> {
-    static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(stentor_proto::FILE_DESCRIPTORS).unwrap());
     let mut message = Vec::new();
-    if let Some(method) = SCHEMA.method(path) {
-        stentor_json::from_json::convert(&SCHEMA, method.input, json.as_bytes(), &mut message).unwrap();
+    if let Some(method) = stentor_json::schema::Method::at(path) {
+        stentor_json::from_json::convert(method.input, json.as_bytes(), &mut message).unwrap();
     } else {
         let field = if path.starts_with("/grpc.health.") { 1 } else { 4 };
         prost::encoding::string::encode(field, &json.to_owned(), &mut message);

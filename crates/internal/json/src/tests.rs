@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use stentor_proto::FILE_DESCRIPTORS;
 
-use crate::schema::Schema;
+use crate::schema::MessageId;
 use crate::to_json::{PieceWriter, Style};
 use crate::{from_json, to_json};
 
@@ -82,24 +82,24 @@ fn reference(message: &DynamicMessage, has_proto_names: bool) -> serde_json::Val
 
 #[test]
 fn all_messages_are_converted_in_both_directions() {
-    let schema = Schema::new(FILE_DESCRIPTORS).unwrap();
     let pool = DescriptorPool::decode(FILE_DESCRIPTORS).unwrap();
     let mut random = Random { random: StdRng::seed_from_u64(1), fields: 0 };
     let mut types = 0;
-    for (id, message) in schema.messages() {
-        let descriptor = pool.get_message_by_name(&message.name).unwrap();
+    for descriptor in pool.all_messages() {
+        let id = MessageId::named(descriptor.full_name()).unwrap();
+        let message = id.get();
         types += 1;
         for case in 0..CASES {
             let binary = random.message(&descriptor, 0).encode_to_vec();
             // Fields that are explicitly zero are not encoded.
             let original = DynamicMessage::decode(descriptor.clone(), &binary[..]).unwrap();
             let mut json = Vec::new();
-            to_json::convert(&schema, id, &binary, Style::Spaced, &mut json).unwrap();
+            to_json::convert(id, &binary, Style::Spaced, &mut json).unwrap();
             let written: serde_json::Value = serde_json::from_slice(&json).unwrap();
             assert_eq!(written, reference(&original, true), "{}", message.name);
 
             let (mut pieces, mut received) = (Vec::new(), Vec::new());
-            let mut writer = PieceWriter::new(&schema, id, binary.len(), Style::Spaced, &mut pieces);
+            let mut writer = PieceWriter::new(id, binary.len(), Style::Spaced, &mut pieces);
             for piece in binary.chunks(1 + case % 20).chain([&b"next"[..]]) {
                 received.extend_from_slice(piece);
                 let used = writer.push(&received, &mut pieces).unwrap();
@@ -109,7 +109,7 @@ fn all_messages_are_converted_in_both_directions() {
 
             let mut wire = Vec::new();
             let text = reference(&original, case % 2 == 0).to_string();
-            let used = from_json::convert(&schema, id, text.as_bytes(), &mut wire).unwrap();
+            let used = from_json::convert(id, text.as_bytes(), &mut wire).unwrap();
             assert_eq!(used, text.len());
             let read = DynamicMessage::decode(descriptor.clone(), &wire[..]).unwrap();
             assert!(read == original, "{text}");
