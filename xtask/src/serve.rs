@@ -94,7 +94,7 @@ fn build(selection: &[&str]) -> Result<Programs> {
 
 fn command(verb: &str) -> Command {
     // stentorctl needs these features. With them, it can use the crates that were compiled for the server.
-    let shared = "--features=stentor-client/dangerous,rustix/termios";
+    let shared = "--features=stentor-client/dangerous,stentor-proto/serde,rustix/termios";
     let mut command = cargo::cargo();
     command.args([verb, "--locked", "--profile=serve", shared]);
     command

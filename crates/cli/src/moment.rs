@@ -87,6 +87,11 @@ pub(crate) fn date(time: SystemTime) -> Option<String> {
     Some(ZonedDateTime::try_from(time).ok()?.date().to_string())
 }
 
+/// Returns the milliseconds since 1970, or 0 for an earlier time.
+pub(crate) fn unix_ms(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

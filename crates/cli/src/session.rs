@@ -258,7 +258,7 @@ impl Session {
             ("KEEPALIVE_TIME", go::duration(self.keepalive.0)),
             ("KEEPALIVE_TIMEOUT", go::duration(self.keepalive.1)),
             ("HEX", self.printer.hex.to_string()),
-            ("WRITE_OUT", self.printer.format.name().to_owned()),
+            ("WRITE_OUT", self.printer.format.name()),
             ("CACERT", self.tls.cacert.clone()),
             ("CERT", self.tls.cert.clone()),
             ("KEY", self.tls.key.clone()),

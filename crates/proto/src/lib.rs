@@ -19,6 +19,9 @@ mod position;
 mod range;
 mod revision;
 mod secret;
+#[cfg(feature = "serde")]
+#[doc(hidden)]
+pub mod serialize;
 mod size;
 #[cfg(feature = "internal")]
 #[doc(hidden)]

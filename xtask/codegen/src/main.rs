@@ -2,6 +2,7 @@
 //! It runs in the root of the workspace.
 
 mod proto;
+mod serialize;
 
 use anyhow::{Result, bail};
 

@@ -54,6 +54,7 @@ fn generate(out: &Path) -> Result<()> {
     prost.bytes(["."]);
     // The messages with passwords and tokens have their own `Debug`, so that no log can contain these.
     prost.skip_debug(SECRET);
+    crate::serialize::derive(&descriptors, &mut prost);
     tonic_prost_build::configure()
         .client_mod_attribute(".", "#[cfg(feature = \"client\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"server\")]")

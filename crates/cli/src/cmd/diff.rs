@@ -5,9 +5,9 @@ use stentor_client::history::{Difference, Moment};
 
 use super::selection::Selection;
 use crate::failure::Result;
-use crate::moment;
 use crate::print::{Format, diff_json, show, stamp};
 use crate::session::Session;
+use crate::{json, moment};
 
 /// List the keys that were added, changed or removed since some time (Stentor only)
 #[derive(Debug, clap::Args)]
@@ -38,7 +38,7 @@ Examples:
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
-        printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
+        printer.require_simple_or_json()?;
         let history = session.patient().client()?.history();
         let from = match history.resolve(self.from.unwrap_or(DEFAULT_FROM)).await {
             Err(error) if self.from.is_none() && moment::is_before_history(&error) => history.oldest().await?,
@@ -48,7 +48,7 @@ impl Args {
         [from, to].into_iter().for_each(moment::warn_if_unreliable);
         let scan = history.diff(self.keys.range(), from, to);
         if printer.format == Format::Json {
-            return show(format!("{}\n", diff_json(from, to, &scan.read_all().await?)));
+            return show(json::line(diff_json(from, to, &scan.read_all().await?)));
         }
 
         let mut scan = if self.values { scan } else { scan.keys_only() };

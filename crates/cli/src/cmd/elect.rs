@@ -8,7 +8,7 @@ use stentor_proto::mvccpb;
 use super::bytes;
 use super::lease_holder::{Interrupts, LeaseHolder, read_own_key};
 use crate::failure::{Exit, Failure, Result};
-use crate::print::{Format, show};
+use crate::print::{Format, Show, show};
 use crate::session::Session;
 
 /// Campaign in an election and lead until interrupted, or observe the leader
@@ -61,7 +61,7 @@ impl Args {
 async fn lead(stay: &mut LeaseHolder, name: &OsStr, proposal: &OsStr, session: &Session) -> Result<()> {
     let campaign = stay.client.election(bytes(name)).campaign(bytes(proposal)).lease(&stay.lease);
     let leadership = stay.wait_for(campaign).await?;
-    show(session.printer.get(&read_own_key(leadership.key(), session).await?, false))?;
+    show(session.printer.get(&read_own_key(leadership.key(), session).await?, Show::Pairs))?;
     stay.hold(leadership.lost()).await.map_err(|why| Failure::new(Exit::Error, format!("elect: {why}")))
 }
 
@@ -72,7 +72,7 @@ async fn listen(name: &OsStr, session: &Session) -> Result<()> {
     let mut leaders = session.client()?.election(bytes(name)).observe().await?;
     while let Some(leader) = leaders.next().await {
         if let Some(pair) = leader? {
-            show(session.printer.get(&answer(&pair, session).await?, false))?;
+            show(session.printer.get(&answer(&pair, session).await?, Show::Pairs))?;
         }
     }
     Err(Failure::new(Exit::Error, "elect: observer lost"))

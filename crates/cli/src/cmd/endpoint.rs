@@ -1,12 +1,13 @@
 use std::time::Instant;
 
 use futures::future::join_all;
-use stentor_proto::etcdserverpb::{HashKvRequest, MemberListRequest, StatusRequest, StatusResponse};
+use stentor_proto::etcdserverpb::{HashKvRequest, MemberListRequest, StatusRequest};
 
-use super::{all_endpoints, connect_one, health};
+use super::{all_endpoints, call_one, health};
 use crate::failure::{Exit, Failure, Result, text};
 use crate::flags::int;
-use crate::print::{Format, Health, PerEndpoint, show};
+use crate::go;
+use crate::print::{Format, Health, show};
 use crate::progress::waiting;
 use crate::session::Session;
 
@@ -59,7 +60,7 @@ impl Args {
         let result = match self.command {
             Command::Status { .. } => status(&endpoints, session).await,
             Command::Health { .. } => health(&endpoints, session).await,
-            Command::Hashkv { rev, .. } => hashkv(&endpoints, rev, session).await,
+            Command::Hashkv { rev, .. } => hashkv(&endpoints, rev, &session.patient()).await,
         };
         if !self.cluster {
             super::mention_other_members(session).await;
@@ -79,33 +80,25 @@ async fn last_known_endpoints(session: &Session) -> Vec<String> {
 }
 
 async fn status(endpoints: &[String], session: &Session) -> Result<()> {
-    let ask = |endpoint: String| async move {
-        let answer = async { connect_one(session, &endpoint).await?.call(StatusRequest {}).await }.await;
-        PerEndpoint { endpoint, answer }
-    };
-    let mut answers: Vec<PerEndpoint<StatusResponse>> = Vec::new();
-    let mut failed = false;
-    for PerEndpoint { endpoint, answer } in join_all(endpoints.iter().cloned().map(ask)).await {
+    let calls = endpoints.iter().map(|endpoint| call_one(session, endpoint, StatusRequest {}));
+    let mut answers = Vec::new();
+    for (endpoint, answer) in endpoints.iter().zip(join_all(calls).await) {
         match answer {
-            Ok(answer) => answers.push(PerEndpoint { endpoint, answer }),
-            Err(error) => {
-                failed = true;
-                eprintln!("Failed to get the status of endpoint {endpoint} ({})", text(&error));
-            }
+            Ok(answer) => answers.push((endpoint.clone(), answer)),
+            Err(error) => eprintln!("Failed to get the status of endpoint {endpoint} ({})", text(&error)),
         }
     }
     show(session.printer.status(&answers))?;
-    if failed { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
+    if answers.len() < endpoints.len() { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
 }
 
 async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Result<()> {
     let mut answers = Vec::new();
     let mut failure = None;
     for endpoint in endpoints {
-        let request = HashKvRequest { revision };
-        let call = async { connect_one(&session.patient(), endpoint).await?.call(request).await };
+        let call = call_one(session, endpoint, HashKvRequest { revision });
         match waiting(format!("hashing the keys of {endpoint}"), call).await {
-            Ok(answer) => answers.push(PerEndpoint { endpoint: endpoint.clone(), answer }),
+            Ok(answer) => answers.push((endpoint.clone(), answer)),
             Err(error) => {
                 eprintln!("Failed to get the hash of endpoint {endpoint} ({})", text(&error));
                 failure = Some(error);
@@ -122,13 +115,11 @@ async fn health(endpoints: &[String], session: &Session) -> Result<()> {
     let all = join_all(endpoints.iter().map(|e| check(e, session))).await;
     show(session.printer.health(&all))?;
     if session.printer.format == Format::Simple {
-        for h in &all {
-            if let Some(error) = &h.error {
-                eprintln!("{} is unhealthy: failed to commit proposal: {error}", h.endpoint);
-            }
+        for Health { endpoint, error, .. } in all.iter().filter(|h| !h.health) {
+            eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
         }
     }
-    if all.iter().any(|h| h.error.is_some()) {
+    if all.iter().any(|h| !h.health) {
         return Err(Failure::new(Exit::Error, "unhealthy cluster"));
     }
     Ok(())
@@ -141,5 +132,10 @@ async fn check(endpoint: &str, session: &Session) -> Health {
         Err(why) => (start.elapsed(), Some(why)),
         Ok(client) => health::probe(&client).await,
     };
-    Health { endpoint: endpoint.to_owned(), took, error }
+    Health {
+        endpoint: endpoint.to_owned(),
+        health: error.is_none(),
+        took: go::duration(took),
+        error: error.unwrap_or_default(),
+    }
 }

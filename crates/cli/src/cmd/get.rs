@@ -8,7 +8,7 @@ use super::{bytes, get_at, key_range, linearizable, refuse_with};
 use crate::failure::{Exit, Failure, Result};
 use crate::flags::int;
 use crate::moment;
-use crate::print::{Format, hint, show};
+use crate::print::{Format, Show, hint, show};
 use crate::progress::waiting;
 use crate::session::Session;
 
@@ -148,18 +148,19 @@ impl Args {
         session.printer.refuse(Format::Table)?;
         let (is_one_key, limit) = (request.range_end.is_empty(), request.limit);
         let session = &session.patient_if(!is_one_key);
+        let shown = if self.print_value_only { Show::Values } else { Show::Pairs };
         let response = match at {
             Some(at) => waiting("reading", get_at::read(request, at, session)).await?,
             None if self.stream => {
                 // Only the simple format can be printed before the end. A pipe may block, and the server drops a stalled read.
                 let is_early =
                     format == Format::Simple && std::fs::metadata("/dev/stdout").is_ok_and(|out| out.is_file());
-                let print = |chunk: &RangeResponse| show(session.printer.get(chunk, self.print_value_only));
+                let print = |chunk: &RangeResponse| show(session.printer.get(chunk, shown));
                 stream(&session.connect().await?, request, is_early.then_some(&print)).await?
             }
             None => waiting("reading", session.connect().await?.call(request)).await?,
         };
-        show(session.printer.get(&response, self.print_value_only))?;
+        show(session.printer.get(&response, shown))?;
         // The other formats already say whether there are more keys.
         if format == Format::Simple && response.more {
             hint(&format!("There are more keys than these {limit}."));

@@ -93,7 +93,7 @@ impl Args {
         };
         let oldest = history.oldest().await?;
         if is_json {
-            return show(format!("{}\n", versions_json(&versions, more, oldest)));
+            return show(versions_json(&versions, more, oldest));
         }
         if !versions.is_empty() {
             show(printer.versions(&versions, is_prefix))?;

@@ -94,7 +94,7 @@ async fn revoke(args: &[String], session: &Session) -> Result<()> {
         Ok(client.call(LeaseRevokeRequest { id }).await?)
     };
     let response = call.await.map_err(|f: Failure| f.within("failed to revoke lease"))?;
-    show(session.printer.revoke(id, &response))
+    show(session.printer.change(response.header, format!("lease {id:016x} revoked")))
 }
 
 async fn time_to_live(args: &[String], keys: bool, session: &Session) -> Result<()> {

@@ -10,7 +10,7 @@ use super::exec::{Exec, ended};
 use super::lease_holder::{LeaseHolder, read_own_key};
 use crate::failure::{Exit, Failure, Result};
 use crate::flags::seconds;
-use crate::print::{Format, show};
+use crate::print::{Format, Show, show};
 use crate::session::Session;
 
 /// Acquire a lock, and hold it until interrupted or while a command runs
@@ -62,7 +62,7 @@ async fn under_lock(stay: &mut LeaseHolder, name: &OsStr, exec: Option<Exec>, se
         // Use the current revision. The previous holder may have seen revisions after the creation of this key.
         return run(&exec, &guard, pair.header.map_or(0, |h| h.revision)).await;
     }
-    show(session.printer.get(&pair, false))?;
+    show(session.printer.get(&pair, Show::Pairs))?;
     stay.hold(guard.lost()).await.map_err(|why| Failure::new(Exit::Error, why))
 }
 

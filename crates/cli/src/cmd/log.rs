@@ -8,15 +8,18 @@ use std::sync::Arc;
 use prost::Message as _;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
+use serde::Serialize;
+use serde_json::Value;
 use stentor_json::schema::MessageId;
 use stentor_json::to_json;
+use stentor_proto::LogPosition;
 use stentor_proto::log_entry::{LogEntryError, split};
 use stentor_proto::storagepb::LogEntry;
 use stentor_raft::log::{Entry, LogError, ReadError, Reading, SystemDisk};
 use stentor_raft::{Change, Payload, ReplicaError};
 
 use crate::failure::{Exit, Failure, Result, io_text};
-use crate::json::{Json, Object};
+use crate::json;
 
 /// Inspect the log of a stopped member
 #[derive(Debug, clap::Args)]
@@ -149,14 +152,13 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
 }
 
 fn dump(reading: &Reading, out: &mut impl Write) -> std::result::Result<(), DumpError> {
-    let message = MessageId::named(LOG_ENTRY);
-    let message = message.ok_or_else(|| std::io::Error::other("this program has no description of log entries"))?;
+    let Some(message) = MessageId::named(LOG_ENTRY) else { unreachable!("{LOG_ENTRY} is part of the protocol") };
     for span in reading.spans() {
         let mut next = span.first();
         while next <= span.last() {
             for entry in reading.entries(span, next, READ_BYTES)? {
                 next = entry.position.index + 1;
-                writeln!(out, "{}", line(entry, span.commit(), message)?)?;
+                write!(out, "{}", line(entry, span.commit(), message)?)?;
             }
         }
     }
@@ -177,47 +179,70 @@ fn summary(reading: &Reading) -> String {
     text
 }
 
-/// Returns an entry as it is printed.
-fn line(entry: Entry, commit: u64, message: MessageId) -> std::result::Result<Object, DumpError> {
-    let position = entry.position;
+/// An entry as it is printed, without its request.
+#[derive(Serialize)]
+struct Line {
+    index: u64,
+    term: u64,
+    /// The newest entries may be committed without a record of it.
+    committed: bool,
+    r#type: &'static str,
+    #[serde(flatten)]
+    proposal: Option<Proposal>,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    raft_change: Option<Value>,
+}
+
+#[derive(Serialize)]
+struct Proposal {
+    #[serde(skip_serializing_if = "json::is_empty")]
+    no_effect: bool,
+    proposed_by: String,
+    proposal: String,
+    time_unix_ms: u64,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    user: String,
+}
+
+/// Formats an entry.
+fn line(entry: Entry, commit: u64, message: MessageId) -> std::result::Result<String, DumpError> {
+    let LogPosition { index, term } = entry.position;
     let (change, data) = match Payload::of(entry)? {
         Payload::Nothing => (None, None),
         Payload::Entry(data) => (None, Some(data)),
         Payload::Change(change, beside) => (Some(change), Some(beside).filter(|beside| !beside.is_empty())),
     };
-    let change = change.map_or(Json::Null, raft_change);
-    let line = Object::default()
-        .with("index", Json::Uint(position.index))
-        .with("term", Json::Uint(position.term))
-        // The newest entries may be committed without a record of it.
-        .with("committed", Json::Bool(position.index <= commit));
-    let Some(data) = data else { return Ok(line.with("type", Json::str(EMPTY)).with_some("raft_change", change)) };
-    let unreadable = |cause| DumpError::Entry { index: position.index, cause };
+    let raft_change = change.map(raft_change);
+    let mut line = Line { index, term, committed: index <= commit, r#type: EMPTY, proposal: None, raft_change };
+    let Some(data) = data else { return Ok(json::line(line)) };
+    let unreadable = |cause| DumpError::Entry { index, cause };
     let malformed = |error: &dyn std::error::Error| unreadable(LogEntryError::Malformed(error.to_string()));
     let (id, rest) = split(data).map_err(unreadable)?;
     let decoded = LogEntry::decode(rest.clone()).map_err(|error| malformed(&error))?;
-    let (kind, request) = match to_json::convert_oneof(message, &rest).map_err(|error| malformed(&error))? {
-        Some((kind, json)) => (kind, Json::Raw(String::from_utf8(json).map_err(|error| malformed(&error))?)),
-        None => (EMPTY, Json::Null),
+    line.proposal = Some(Proposal {
+        no_effect: decoded.only_in_term != 0 && decoded.only_in_term != term,
+        proposed_by: format!("{:x}", id.member_id),
+        proposal: id.number.to_string(),
+        time_unix_ms: decoded.time_unix_ms,
+        user: decoded.user,
+    });
+    let Some((kind, request)) = to_json::convert_oneof(message, &rest).map_err(|error| malformed(&error))? else {
+        return Ok(json::line(line));
     };
-    Ok(line
-        .with("type", Json::str(kind))
-        .with_some("no_effect", Json::Bool(decoded.only_in_term != 0 && decoded.only_in_term != position.term))
-        .with("proposed_by", Json::Str(format!("{:x}", id.member_id)))
-        .with("proposal", Json::Str(id.number.to_string()))
-        .with("time_unix_ms", Json::Uint(decoded.time_unix_ms))
-        .with_some("user", Json::Str(decoded.user))
-        .with_some("raft_change", change)
-        .with_some("request", request))
+    line.r#type = kind;
+    // The request is JSON already, in the format of the gateway. It becomes the last field.
+    let mut text = json::line(line);
+    text.insert_str(text.len() - "}\n".len(), &format!(r#","request":{}"#, String::from_utf8_lossy(&request)));
+    Ok(text)
 }
 
-fn raft_change(change: Change) -> Json {
+fn raft_change(change: Change) -> Value {
     let kind = match change {
         Change::AddVoter(_) => "add_voter",
         Change::AddLearner(_) => "add_learner",
         Change::Remove(_) => "remove",
     };
-    Object::default().with(kind, Json::Str(format!("{:x}", change.id()))).into()
+    serde_json::json!({ kind: format!("{:x}", change.id()) })
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 use std::ffi::OsString;
 
 use bytes::Bytes;
+use serde::Serialize;
 use stentor_client::raw::Client;
 use stentor_proto::KeyRange;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::bytes;
 use crate::failure::Result;
-use crate::json::{Json, Object};
+use crate::json;
 use crate::print::{Format, show};
 use crate::session::Session;
 
@@ -44,7 +45,7 @@ struct Reader {
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
-        printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
+        printer.require_simple_or_json()?;
         let mut reader = Reader { client: session.patient().connect().await?, revision: 0 };
         let mut prefix = self.path.as_deref().map(bytes).unwrap_or_default();
         let all = reader.count(&prefix).await?;
@@ -58,14 +59,12 @@ impl Args {
             let (entries, next) = reader.page(start, end.clone(), (!self.recursive).then_some(prefix.len())).await?;
             rest = next.map(|next| (next, end));
             match printer.format {
-                Format::Json => listed.extend(entries.iter().map(Entry::json)),
+                Format::Json => listed.extend(entries),
                 _ => show(entries.iter().map(|entry| entry.line(session)).collect::<String>())?,
             }
         }
         if printer.format == Format::Json {
-            let listed =
-                Object::default().with("revision", Json::Int(reader.revision)).with("entries", Json::List(listed));
-            return show(format!("{listed}\n"));
+            return show(json::line(Listing { revision: reader.revision, entries: listed }));
         }
         match (all, prefix.is_empty()) {
             (0, true) => eprintln!("The store has no keys."),
@@ -76,25 +75,29 @@ impl Args {
     }
 }
 
+#[derive(Serialize)]
+struct Listing {
+    revision: i64,
+    entries: Vec<Entry>,
+}
+
 /// A key, or a prefix with the number of its keys.
+#[derive(Serialize)]
 struct Entry {
+    #[serde(serialize_with = "json::base64")]
     key: Bytes,
-    keys: Option<i64>,
+    is_prefix: bool,
+    keys: i64,
 }
 
 impl Entry {
     fn line(&self, session: &Session) -> String {
         let key = session.printer.key(&self.key);
         match self.keys {
-            None => format!("{key}\n"),
-            Some(1) => format!("{key}  (1 key)\n"),
-            Some(keys) => format!("{key}  ({keys} keys)\n"),
+            _ if !self.is_prefix => format!("{key}\n"),
+            1 => format!("{key}  (1 key)\n"),
+            keys => format!("{key}  ({keys} keys)\n"),
         }
-    }
-
-    fn json(&self) -> Json {
-        let entry = Object::default().with("key", Json::base64(&self.key));
-        entry.with("is_prefix", Json::Bool(self.keys.is_some())).with("keys", Json::Int(self.keys.unwrap_or(1))).into()
     }
 }
 
@@ -111,17 +114,18 @@ impl Reader {
             self.read(RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..Default::default() }).await?;
         let mut entries: Vec<Entry> = Vec::new();
         for pair in page.kvs {
-            match (groups_from.and_then(|from| directory(&pair.key, from)), entries.last_mut()) {
-                (Some(group), Some(Entry { key, keys: Some(keys) })) if key[..] == *group => *keys += 1,
-                (Some(group), _) => entries.push(Entry { key: pair.key.slice_ref(group), keys: Some(1) }),
-                (None, _) => entries.push(Entry { key: pair.key.clone(), keys: None }),
+            let group = groups_from.and_then(|from| directory(&pair.key, from));
+            let key = pair.key.slice_ref(group.unwrap_or(&pair.key));
+            match entries.last_mut() {
+                Some(last) if last.key == key => last.keys += 1,
+                _ => entries.push(Entry { key, is_prefix: group.is_some(), keys: 1 }),
             }
         }
         let next = match entries.last_mut().filter(|_| page.more) {
             None => None,
-            Some(Entry { key, keys: None }) => Some([&key[..], b"\0"].concat().into()),
+            Some(Entry { key, is_prefix: false, .. }) => Some([&key[..], b"\0"].concat().into()),
             // The group may continue for millions of keys, so these are counted instead of read.
-            Some(Entry { key, keys: Some(keys) }) => {
+            Some(Entry { key, keys, .. }) => {
                 *keys = self.count(key).await?;
                 Some(KeyRange::prefix(key.clone()).to_wire().1)
             }

@@ -50,7 +50,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use stentor_client::raw::{Client, Error};
+use stentor_client::raw::{Client, Error, Unary};
 use stentor_proto::etcdserverpb::MemberListRequest;
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
@@ -262,6 +262,11 @@ async fn mention_other_members(session: &Session) {
     {
         eprintln!("The cluster has {} members. --cluster includes all of them.", list.members.len());
     }
+}
+
+/// Sends a request to exactly this endpoint.
+async fn call_one<Q: Unary>(session: &Session, endpoint: &str, request: Q) -> stentor_client::raw::Result<Q::Answer> {
+    connect_one(session, endpoint).await?.call(request).await
 }
 
 /// Like [`reach_one`], but reports an unreachable server as [`Session::connect_to`] does.

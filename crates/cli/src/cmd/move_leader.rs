@@ -31,7 +31,9 @@ impl Args {
         let target_id = go::parse_uint(id, 16).map_err(Failure::args)?;
         let (leader, client) = leader(session).await?;
         let response = client.call(MoveLeaderRequest { target_id }).await?;
-        show(session.printer.leader_moved(leader, target_id, &response))
+        show(
+            session.printer.change(response.header, format!("Leadership transferred from {leader:x} to {target_id:x}")),
+        )
     }
 }
 

@@ -3,7 +3,7 @@ use stentor_proto::relaypb::{self, DetachRequest, PromoteRequest};
 
 use super::{UNIMPLEMENTED, all_endpoints, connect_one};
 use crate::failure::{Exit, Failure, Result};
-use crate::print::{Format, show};
+use crate::print::show;
 use crate::progress::waiting;
 use crate::session::Session;
 
@@ -40,7 +40,7 @@ enum Command {
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        [Format::Fields, Format::Table, Format::Protobuf].into_iter().try_for_each(|f| session.printer.refuse(f))?;
+        session.printer.require_simple_or_json()?;
         match self.command {
             Command::Status => status(session).await,
             Command::Promote { dry_run, force, lease_ttl } => {

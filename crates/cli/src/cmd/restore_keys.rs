@@ -102,7 +102,7 @@ impl Args {
 impl Execution {
     /// Refuses flags that don't fit together.
     pub(super) fn check(&self, session: &Session) -> Result<()> {
-        session.printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
+        session.printer.require_simple_or_json()?;
         if session.printer.format == Format::Json && !self.yes && !self.dry_run {
             return Err(Failure::args("`--write-out=json` requires `--yes` or `--dry-run`"));
         }
@@ -119,7 +119,7 @@ impl Execution {
     ) -> Result<Option<Revision>> {
         if session.printer.format == Format::Json {
             let revision = if self.dry_run { Ok(None) } else { apply(plan, advice).await.map(Some) };
-            show(format!("{}\n", restore_json(plan, *revision.as_ref().unwrap_or(&None))))?;
+            show(restore_json(plan, *revision.as_ref().unwrap_or(&None)))?;
             return revision.map(|_| None);
         }
         show(session.printer.restore_plan(plan, self.values))?;

@@ -88,14 +88,12 @@ impl Args {
             Command::Add { name } => {
                 let name = only(name, "role add", "role name")?;
                 let done = format!("Role {name} created");
-                let r = session.connect().await?.call(AuthRoleAddRequest { name }).await?;
-                show(printer.change(&r, r.header.as_ref(), done))
+                show(printer.change(session.connect().await?.call(AuthRoleAddRequest { name }).await?.header, done))
             }
             Command::Delete { name } => {
                 let role = only(name, "role delete", "role name")?;
                 let done = format!("Role {role} deleted");
-                let r = session.connect().await?.call(AuthRoleDeleteRequest { role }).await?;
-                show(printer.change(&r, r.header.as_ref(), done))
+                show(printer.change(session.connect().await?.call(AuthRoleDeleteRequest { role }).await?.header, done))
             }
             Command::Get { name } => {
                 let role = only(name, "role get", "role name")?;
@@ -115,8 +113,7 @@ impl Args {
                 let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
                 let done = format!("Role {name} updated");
                 let request = AuthRoleGrantPermissionRequest { name, perm };
-                let r = session.connect().await?.call(request).await?;
-                show(printer.change(&r, r.header.as_ref(), done))
+                show(printer.change(session.connect().await?.call(request).await?.header, done))
             }
             Command::RevokePermission { role_and_keys, range } => {
                 let usage = || {
@@ -135,8 +132,7 @@ impl Args {
                 ]
                 .concat();
                 let request = AuthRoleRevokePermissionRequest { role, key, range_end };
-                let r = session.connect().await?.call(request).await?;
-                show(printer.change(&r, r.header.as_ref(), done))
+                show(printer.change(session.connect().await?.call(request).await?.header, done))
             }
         }
     }

@@ -56,7 +56,7 @@ Examples:
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
+        session.printer.require_simple_or_json()?;
         let mut revision = None;
         if let Some(at) = self.at {
             let at = session.patient().client()?.history().resolve(at).await?;
@@ -73,7 +73,7 @@ impl Args {
         // Without a single page there is nothing to report, and nothing to continue.
         let Some(at) = found.at else { return ended };
         if session.printer.format == Format::Json {
-            show(format!("{}\n", search_json(&found)))?;
+            show(search_json(&found))?;
         }
         let place = if self.values { "keys and their values" } else { "keys" };
         eprintln!("Searched {} {place} at revision {}, and found {count}.", found.searched_keys, at.revision);

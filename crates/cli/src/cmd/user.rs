@@ -106,14 +106,12 @@ impl Args {
                 let name = only(name, "user add", "user name")?;
                 let request = new_user(name, no_password, new_user_password, interactive)?;
                 let done = format!("User {} created", request.name);
-                let r = session.connect().await?.call(request).await?;
-                show(printer.change(&r, r.header.as_ref(), done))
+                show(printer.change(session.connect().await?.call(request).await?.header, done))
             }
             Command::Delete { name } => {
                 let name = only(name, "user delete", "user name")?;
                 let done = format!("User {name} deleted");
-                let r = session.connect().await?.call(AuthUserDeleteRequest { name }).await?;
-                show(printer.change(&r, r.header.as_ref(), done))
+                show(printer.change(session.connect().await?.call(AuthUserDeleteRequest { name }).await?.header, done))
             }
             Command::Get { name, detail } => get(only(name, "user get", "user name")?, detail, session).await,
             Command::List { arguments } => {
@@ -126,22 +124,19 @@ impl Args {
                 let name = only(name, "user passwd", "user name")?;
                 let password = password::ask_new(&name, interactive)?;
                 let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                let r = session.connect().await?.call(request).await?;
-                show(printer.change(&r, r.header.as_ref(), "Password updated"))
+                show(printer.change(session.connect().await?.call(request).await?.header, "Password updated"))
             }
             Command::GrantRole { user_and_role } => {
                 let [user, role] = pair(user_and_role, "user grant command")?;
                 let done = format!("Role {role} is granted to user {user}");
                 let request = AuthUserGrantRoleRequest { user, role };
-                let r = session.connect().await?.call(request).await?;
-                show(printer.change(&r, r.header.as_ref(), done))
+                show(printer.change(session.connect().await?.call(request).await?.header, done))
             }
             Command::RevokeRole { user_and_role } => {
                 let [name, role] = pair(user_and_role, "user revoke-role")?;
                 let done = format!("Role {role} is revoked from user {name}");
                 let request = AuthUserRevokeRoleRequest { name, role };
-                let r = session.connect().await?.call(request).await?;
-                show(printer.change(&r, r.header.as_ref(), done))
+                show(printer.change(session.connect().await?.call(request).await?.header, done))
             }
         }
     }

@@ -1,29 +1,26 @@
 //! Formats responses about endpoints and alarms.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
+use serde::Serialize;
 use stentor_proto::etcdserverpb::{AlarmMember, AlarmResponse, AlarmType, HashKvResponse, StatusResponse};
 
 use super::fields::Fields;
-use super::{Format, Printer, line, message, wire};
-use crate::go;
-use crate::json::{Json, Object};
-use crate::table::Table;
+use super::{Format, Printer, line};
+use crate::{go, json};
 
-/// Response of an endpoint.
-#[derive(Debug)]
-pub(crate) struct PerEndpoint<T> {
-    pub(crate) endpoint: String,
-    pub(crate) answer: T,
-}
+/// An endpoint and its response.
+type PerEndpoint<T> = (String, T);
 
 /// Health of an endpoint.
-#[derive(Debug)]
+#[derive(Serialize)]
 pub(crate) struct Health {
     pub(crate) endpoint: String,
-    pub(crate) took: Duration,
+    pub(crate) health: bool,
+    pub(crate) took: String,
     /// Reason why it is unhealthy.
-    pub(crate) error: Option<String>,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    pub(crate) error: String,
 }
 
 /// Returns the name of an alarm type.
@@ -33,132 +30,83 @@ pub(crate) fn alarm_name(alarm: &AlarmMember) -> String {
 
 impl Printer {
     pub(crate) fn alarms(&self, r: &AlarmResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => {
-                let alarms = r.alarms.iter().map(|a| {
-                    Object::default()
-                        .with_some("memberID", Json::Uint(a.member_id))
-                        .with_some("alarm", Json::Int(a.alarm.into()))
-                        .into()
-                });
-                line(message::answer(r.header.as_ref()).with_some("alarms", Json::List(alarms.collect())))
+        let fields = |f: &mut Fields| {
+            f.header(r.header);
+            for alarm in &r.alarms {
+                f.id("MemberID", alarm.member_id);
+                f.field("AlarmType", alarm_name(alarm));
+                f.blank();
             }
-            Format::Fields => self.fields(|f| {
-                f.header(r.header.as_ref());
-                for alarm in &r.alarms {
-                    f.id("MemberID", alarm.member_id);
-                    f.field("AlarmType", alarm_name(alarm));
-                    f.blank();
-                }
-            }),
-            Format::Protobuf => wire(r),
-            Format::Simple | Format::Table => {
-                let one = |a: &AlarmMember| line(format_args!("memberID:{} alarm:{} ", a.member_id, alarm_name(a)));
-                r.alarms.iter().flat_map(one).collect()
-            }
-        }
+        };
+        let one = |a: &AlarmMember| line(format_args!("memberID:{} alarm:{} ", a.member_id, alarm_name(a)));
+        self.response(r, fields, || r.alarms.iter().flat_map(one).collect())
     }
 
     pub(crate) fn status(&self, all: &[PerEndpoint<StatusResponse>]) -> Vec<u8> {
         match self.format {
-            Format::Json => per_endpoint_json(all, "Status", status_json),
+            Format::Json => per_endpoint_json(all, "Status"),
             Format::Fields => self.fields(|f| all.iter().for_each(|s| status_fields(s, f))),
-            Format::Table => {
-                let mut table = Table::new(STATUS_COLUMNS);
-                all.iter().for_each(|s| table.row(status_cells(s)));
-                table.to_string().into_bytes()
-            }
-            Format::Simple | Format::Protobuf => all.iter().flat_map(|s| line(status_cells(s).join(", "))).collect(),
+            _ => self.rows(STATUS_COLUMNS, all.iter().map(status_cells)),
         }
     }
 
     pub(crate) fn hashes(&self, all: &[PerEndpoint<HashKvResponse>]) -> Vec<u8> {
-        let cells =
-            |h: &PerEndpoint<HashKvResponse>| vec![h.endpoint.clone(), h.answer.hash.to_string(), hash_revision(h)];
         match self.format {
-            Format::Json => per_endpoint_json(all, "HashKV", |r| {
-                message::answer(r.header.as_ref())
-                    .with_some("hash", Json::Uint(r.hash.into()))
-                    .with_some("compact_revision", Json::Int(r.compact_revision))
-                    .with_some("hash_revision", Json::Int(r.hash_revision))
-            }),
+            Format::Json => per_endpoint_json(all, "HashKV"),
             Format::Fields => self.fields(|f| {
-                for h in all {
-                    f.header(h.answer.header.as_ref());
-                    f.quoted("Endpoint", &h.endpoint);
-                    f.field("Hash", h.answer.hash);
-                    f.field("HashRevision", h.answer.hash_revision);
+                for (endpoint, r) in all {
+                    f.header(r.header);
+                    f.quoted("Endpoint", endpoint);
+                    f.field("Hash", r.hash);
+                    f.field("HashRevision", r.hash_revision);
                     f.blank();
                 }
             }),
-            Format::Table => {
-                let mut table = Table::new(&["endpoint", "hash", "hash revision"]);
-                all.iter().for_each(|h| table.row(cells(h)));
-                table.to_string().into_bytes()
-            }
-            Format::Simple | Format::Protobuf => all.iter().flat_map(|h| line(cells(h).join(", "))).collect(),
+            _ => self.rows(
+                &["endpoint", "hash", "hash revision"],
+                all.iter().map(|(endpoint, r)| vec![endpoint.clone(), r.hash.to_string(), r.hash_revision.to_string()]),
+            ),
         }
     }
 
     pub(crate) fn health(&self, all: &[Health]) -> Vec<u8> {
         match self.format {
-            Format::Json => {
-                let one = |h: &Health| {
-                    Object::default()
-                        .with("endpoint", Json::str(&h.endpoint))
-                        .with("health", Json::Bool(h.error.is_none()))
-                        .with("took", Json::str(go::duration(h.took)))
-                        .with_some("error", Json::str(h.error.clone().unwrap_or_default()))
-                        .into()
-                };
-                line(Json::List(all.iter().map(one).collect()))
-            }
+            Format::Json => json::line(all).into(),
             Format::Fields => self.fields(|f| {
                 for h in all {
                     f.quoted("Endpoint", &h.endpoint);
-                    f.field("Health", h.error.is_none());
-                    f.field("Took", go::duration(h.took));
-                    f.field("Error", h.error.as_deref().unwrap_or_default());
+                    f.field("Health", h.health);
+                    f.field("Took", &h.took);
+                    f.field("Error", &h.error);
                     f.blank();
                 }
             }),
-            Format::Table => {
-                let mut table = Table::new(&["endpoint", "health", "took", "error"]);
-                for h in all {
-                    let error = h.error.clone().unwrap_or_default();
-                    table.row(vec![h.endpoint.clone(), h.error.is_none().to_string(), go::duration(h.took), error]);
-                }
-                table.to_string().into_bytes()
+            Format::Table => self.rows(
+                &["endpoint", "health", "took", "error"],
+                all.iter().map(|h| vec![h.endpoint.clone(), h.health.to_string(), h.took.clone(), h.error.clone()]),
+            ),
+            // Unhealthy endpoints are printed to standard error.
+            _ => {
+                let healthy = |Health { endpoint, took, .. }: &Health| {
+                    line(format_args!("{endpoint} is healthy: successfully committed proposal: took = {took}"))
+                };
+                all.iter().filter(|h| h.health).flat_map(healthy).collect()
             }
-            Format::Simple | Format::Protobuf => all.iter().flat_map(simple_health).collect(),
         }
     }
 }
 
-/// Formats a healthy endpoint. The details of unhealthy ones are printed to standard error.
-fn simple_health(h: &Health) -> Vec<u8> {
-    match h.error {
-        Some(_) => Vec::new(),
-        None => line(format_args!(
-            "{} is healthy: successfully committed proposal: took = {}",
-            h.endpoint,
-            go::duration(h.took)
-        )),
+/// Formats each response under `name`. Like Go, prints null if there is none.
+fn per_endpoint_json(all: &[PerEndpoint<impl Serialize>], name: &str) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Entry<'a, T> {
+        #[serde(rename = "Endpoint")]
+        endpoint: &'a str,
+        #[serde(flatten)]
+        response: BTreeMap<&'a str, T>,
     }
-}
-
-fn per_endpoint_json<T>(all: &[PerEndpoint<T>], name: &'static str, one: impl Fn(&T) -> Object) -> Vec<u8> {
-    if all.is_empty() {
-        return line(Json::Null);
-    }
-    let object = |p: &PerEndpoint<T>| {
-        Object::default().with("Endpoint", Json::str(&p.endpoint)).with(name, one(&p.answer).into()).into()
-    };
-    line(Json::List(all.iter().map(object).collect()))
-}
-
-fn hash_revision(h: &PerEndpoint<HashKvResponse>) -> String {
-    h.answer.hash_revision.to_string()
+    let entries: Vec<_> = all.iter().map(|(endpoint, r)| Entry { endpoint, response: [(name, r)].into() }).collect();
+    json::line((!all.is_empty()).then_some(entries)).into()
 }
 
 const STATUS_COLUMNS: &[&str] = &[
@@ -184,12 +132,11 @@ fn size(bytes: i64) -> String {
     go::bytes(u64::try_from(bytes).unwrap_or(0))
 }
 
-fn status_cells(status: &PerEndpoint<StatusResponse>) -> Vec<String> {
-    let r = &status.answer;
+fn status_cells((endpoint, r): &PerEndpoint<StatusResponse>) -> Vec<String> {
     let id = r.header.unwrap_or_default().member_id;
     let downgrade = r.downgrade_info.clone().unwrap_or_default();
     vec![
-        status.endpoint.clone(),
+        endpoint.clone(),
         format!("{id:x}"),
         r.version.clone(),
         r.storage_version.clone(),
@@ -214,33 +161,9 @@ fn percentage_not_in_use(size: i64, in_use: i64) -> String {
     format!("{}%", 100 - used)
 }
 
-fn status_json(r: &StatusResponse) -> Object {
-    let downgrade = match &r.downgrade_info {
-        None => Json::Null,
-        Some(d) => Object::default()
-            .with_some("enabled", Json::Bool(d.enabled))
-            .with_some("targetVersion", Json::str(&d.target_version))
-            .into(),
-    };
-    message::answer(r.header.as_ref())
-        .with_some("version", Json::str(&r.version))
-        .with_some("dbSize", Json::Int(r.db_size))
-        .with_some("leader", Json::Uint(r.leader))
-        .with_some("raftIndex", Json::Uint(r.raft_index))
-        .with_some("raftTerm", Json::Uint(r.raft_term))
-        .with_some("raftAppliedIndex", Json::Uint(r.raft_applied_index))
-        .with_some("errors", Json::List(r.errors.iter().map(Json::str).collect()))
-        .with_some("dbSizeInUse", Json::Int(r.db_size_in_use))
-        .with_some("isLearner", Json::Bool(r.is_learner))
-        .with_some("storageVersion", Json::str(&r.storage_version))
-        .with_some("dbSizeQuota", Json::Int(r.db_size_quota))
-        .with_some("downgradeInfo", downgrade)
-}
-
-fn status_fields(status: &PerEndpoint<StatusResponse>, f: &mut Fields) {
-    let r = &status.answer;
+fn status_fields((endpoint, r): &PerEndpoint<StatusResponse>, f: &mut Fields) {
     let downgrade = r.downgrade_info.clone().unwrap_or_default();
-    f.header(r.header.as_ref());
+    f.header(r.header);
     f.quoted("Version", &r.version);
     f.quoted("StorageVersion", &r.storage_version);
     f.field("DBSize", r.db_size);
@@ -252,7 +175,7 @@ fn status_fields(status: &PerEndpoint<StatusResponse>, f: &mut Fields) {
     f.field("RaftIndex", r.raft_index);
     f.field("RaftAppliedIndex", r.raft_applied_index);
     f.field("Errors", format_args!("[{}]", r.errors.join(" ")));
-    f.quoted("Endpoint", &status.endpoint);
+    f.quoted("Endpoint", endpoint);
     f.quoted("DowngradeTargetVersion", &downgrade.target_version);
     f.field("DowngradeEnabled", downgrade.enabled);
     f.blank();

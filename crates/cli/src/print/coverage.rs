@@ -1,9 +1,8 @@
 //! Says which members are included in a figure about watchers.
 
-use stentor_proto::introspectionpb::{Coverage, CoveredMember};
+use stentor_proto::introspectionpb::Coverage;
 
 use crate::escape;
-use crate::json::{Json, Object};
 
 /// Returns a line for each way in which watchers are missing.
 pub(super) fn notes(coverage: Option<&Coverage>) -> String {
@@ -21,20 +20,4 @@ pub(super) fn notes(coverage: Option<&Coverage>) -> String {
         out += "These are the figures of a relay, not those of its source.\n";
     }
     out
-}
-
-pub(super) fn json(coverage: Option<&Coverage>) -> Json {
-    let Some(coverage) = coverage else { return Json::Null };
-    let member = |member: &CoveredMember| {
-        Object::default()
-            .with("id", Json::Uint(member.id))
-            .with("name", Json::str(&member.name))
-            .with_some("error", Json::str(&member.error))
-            .with_some("truncated", Json::Bool(member.truncated))
-            .into()
-    };
-    Object::default()
-        .with("members", Json::List(coverage.members.iter().map(member).collect()))
-        .with_some("is_relay", Json::Bool(coverage.is_relay))
-        .into()
 }

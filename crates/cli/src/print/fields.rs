@@ -5,6 +5,7 @@ use std::fmt::{Display, Write as _};
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::mvccpb::KeyValue;
 
+use super::Printer;
 use crate::go;
 
 /// Collects fields.
@@ -14,11 +15,16 @@ pub(super) struct Fields {
     hex: bool,
 }
 
-impl Fields {
-    pub(super) fn new(hex: bool) -> Fields {
-        Fields { out: String::new(), hex }
+impl Printer {
+    /// Returns the fields that `fill` adds.
+    pub(super) fn fields(&self, fill: impl FnOnce(&mut Fields)) -> Vec<u8> {
+        let mut fields = Fields { out: String::new(), hex: self.hex };
+        fill(&mut fields);
+        fields.out.into()
     }
+}
 
+impl Fields {
     pub(super) fn field(&mut self, name: &str, value: impl Display) {
         // Writing to a string cannot fail.
         let _ = writeln!(self.out, "\"{name}\" : {value}");
@@ -37,8 +43,8 @@ impl Fields {
         if self.hex { self.field(name, format_args!("{id:016x}")) } else { self.field(name, id) }
     }
 
-    pub(super) fn header(&mut self, header: Option<&ResponseHeader>) {
-        let header = header.copied().unwrap_or_default();
+    pub(super) fn header(&mut self, header: Option<ResponseHeader>) {
+        let header = header.unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
         // Some responses have no revision.
@@ -59,9 +65,5 @@ impl Fields {
 
     pub(super) fn blank(&mut self) {
         self.out.push('\n');
-    }
-
-    pub(super) fn finish(self) -> Vec<u8> {
-        self.out.into_bytes()
     }
 }

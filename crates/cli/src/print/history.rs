@@ -52,15 +52,10 @@ impl Printer {
 
     /// Formats a key that differs between two moments.
     pub(crate) fn difference(&self, difference: &Difference, values: bool) -> String {
-        let what = match difference {
-            Difference::Added(_) => "added",
-            Difference::Changed { .. } => "changed",
-            Difference::Removed { .. } => "removed",
-        };
         let last = difference.after().or(difference.deletion()).map(origin);
         // The last user must not get the blame for earlier changes.
         let remark = last.map(|last| if has_several_changes(difference) { format!("last in {last}") } else { last });
-        self.entry(what, difference, remark, values)
+        self.entry(change_name(difference), difference, remark, values)
     }
 
     /// Formats what a restore would do.
@@ -77,7 +72,7 @@ impl Printer {
         for skipped in plan.skipped() {
             let has_lease = skipped.before().is_some_and(|now| now.kv.lease().is_some());
             let remark = if has_lease { "has a lease" } else { "had a lease" };
-            out += &self.entry("skip", skipped, Some(remark.to_owned()), false);
+            out += &format!("skip     {}  ({remark})\n", self.key(skipped.key()));
         }
         out
     }
@@ -113,6 +108,14 @@ impl Printer {
     /// Formats a key so that it can't affect the terminal.
     pub(crate) fn key(&self, key: &[u8]) -> String {
         if self.hex { String::from_utf8_lossy(&self.text(key)).into_owned() } else { escape::word(key) }
+    }
+}
+
+fn change_name(difference: &Difference) -> &'static str {
+    match difference {
+        Difference::Added(_) => "added",
+        Difference::Changed { .. } => "changed",
+        Difference::Removed { .. } => "removed",
     }
 }
 

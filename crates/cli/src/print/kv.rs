@@ -5,65 +5,44 @@ use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, RangeRespons
 use stentor_proto::mvccpb::KeyValue;
 
 use super::fields::Fields;
-use super::{Format, Printer, line, message, wire};
+use super::{Printer, line};
+
+/// What the `simple` format shows of a range.
+#[derive(Clone, Copy)]
+pub(crate) enum Show {
+    Pairs,
+    Values,
+}
 
 impl Printer {
-    pub(crate) fn get(&self, response: &RangeResponse, value_only: bool) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(message::range(response)),
-            Format::Fields => self.fields(|f| range_fields(response, f)),
-            Format::Protobuf => wire(response),
-            Format::Simple | Format::Table => {
-                response.kvs.iter().flat_map(|kv| if value_only { self.value(kv) } else { self.pair(kv) }).collect()
-            }
-        }
+    pub(crate) fn get(&self, r: &RangeResponse, show: Show) -> Vec<u8> {
+        let simple = || match show {
+            Show::Pairs => self.pairs(&r.kvs),
+            Show::Values => r.kvs.iter().flat_map(|kv| self.text_line(&kv.value)).collect(),
+        };
+        self.response(r, |f| range_fields(r, f), simple)
     }
 
-    pub(crate) fn put(&self, response: &PutResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(message::put(response)),
-            Format::Fields => self.fields(|f| put_fields(response, f)),
-            Format::Protobuf => wire(response),
-            Format::Simple | Format::Table => {
-                let mut out = line("OK");
-                out.extend(response.prev_kv.iter().flat_map(|kv| self.pair(kv)));
-                out
-            }
-        }
+    pub(crate) fn put(&self, r: &PutResponse) -> Vec<u8> {
+        self.response(r, |f| put_fields(r, f), || [line("OK"), self.pairs(r.prev_kv.as_slice())].concat())
     }
 
-    pub(crate) fn del(&self, response: &DeleteRangeResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(message::delete(response)),
-            Format::Fields => self.fields(|f| delete_fields(response, f)),
-            Format::Protobuf => wire(response),
-            Format::Simple | Format::Table => {
-                let mut out = line(response.deleted);
-                out.extend(response.prev_kvs.iter().flat_map(|kv| self.pair(kv)));
-                out
-            }
-        }
+    pub(crate) fn del(&self, r: &DeleteRangeResponse) -> Vec<u8> {
+        self.response(r, |f| delete_fields(r, f), || [line(r.deleted), self.pairs(&r.prev_kvs)].concat())
     }
 
-    pub(crate) fn txn(&self, response: &TxnResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(message::txn(response)),
-            Format::Fields => self.fields(|f| txn_fields(response, f)),
-            Format::Protobuf => wire(response),
-            Format::Simple | Format::Table => {
-                let mut out = line(if response.succeeded { "SUCCESS" } else { "FAILURE" });
-                for op in &response.responses {
-                    out.extend(line(""));
-                    out.extend(self.operation(op));
-                }
-                out
-            }
-        }
+    pub(crate) fn txn(&self, r: &TxnResponse) -> Vec<u8> {
+        let simple = || {
+            let mut parts = vec![line(if r.succeeded { "SUCCESS" } else { "FAILURE" })];
+            parts.extend(r.responses.iter().map(|op| self.operation(op)));
+            parts.join(&b'\n')
+        };
+        self.response(r, |f| txn_fields(r, f), simple)
     }
 
     fn operation(&self, op: &ResponseOp) -> Vec<u8> {
         match &op.response {
-            Some(Response::ResponseRange(r)) => self.get(r, false),
+            Some(Response::ResponseRange(r)) => self.get(r, Show::Pairs),
             Some(Response::ResponsePut(r)) => self.put(r),
             Some(Response::ResponseDeleteRange(r)) => self.del(r),
             Some(Response::ResponseTxn(r)) => self.txn(r),
@@ -71,47 +50,43 @@ impl Printer {
         }
     }
 
-    /// Formats the key and the value on separate lines.
-    pub(super) fn pair(&self, kv: &KeyValue) -> Vec<u8> {
-        let mut out = self.text(&kv.key);
-        out.push(b'\n');
-        out.extend(self.value(kv));
+    /// Formats each key and each value on its own line.
+    pub(super) fn pairs(&self, pairs: &[KeyValue]) -> Vec<u8> {
+        let mut out = Vec::new();
+        for kv in pairs {
+            out.extend(self.text_line(&kv.key));
+            out.extend(self.text_line(&kv.value));
+        }
         out
     }
 
-    fn value(&self, kv: &KeyValue) -> Vec<u8> {
-        let mut out = self.text(&kv.value);
+    fn text_line(&self, bytes: &[u8]) -> Vec<u8> {
+        let mut out = self.text(bytes);
         out.push(b'\n');
         out
-    }
-
-    pub(super) fn fields(&self, fill: impl FnOnce(&mut Fields)) -> Vec<u8> {
-        let mut fields = Fields::new(self.hex);
-        fill(&mut fields);
-        fields.finish()
     }
 }
 
 fn range_fields(response: &RangeResponse, f: &mut Fields) {
-    f.header(response.header.as_ref());
+    f.header(response.header);
     response.kvs.iter().for_each(|kv| f.pair("", kv));
     f.field("More", response.more);
     f.field("Count", response.count);
 }
 
 fn put_fields(response: &PutResponse, f: &mut Fields) {
-    f.header(response.header.as_ref());
+    f.header(response.header);
     response.prev_kv.iter().for_each(|kv| f.pair("Prev", kv));
 }
 
 fn delete_fields(response: &DeleteRangeResponse, f: &mut Fields) {
-    f.header(response.header.as_ref());
+    f.header(response.header);
     f.field("Deleted", response.deleted);
     response.prev_kvs.iter().for_each(|kv| f.pair("Prev", kv));
 }
 
 fn txn_fields(response: &TxnResponse, f: &mut Fields) {
-    f.header(response.header.as_ref());
+    f.header(response.header);
     f.field("Succeeded", response.succeeded);
     for op in &response.responses {
         match &op.response {

@@ -1,101 +1,112 @@
 //! Formats responses about leases.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::Serialize;
 use stentor_proto::etcdserverpb::{
-    LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse, LeaseTimeToLiveResponse,
-    ResponseHeader,
+    LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse, ResponseHeader,
 };
 
-use super::{Format, Printer, line, message, wire};
-use crate::json::{Json, Object};
+use super::fields::Fields;
+use super::{Format, Printer, line, wire};
+use crate::json;
 
-/// Encodes only the header, like etcdctl does for leases.
-fn header_wire(header: Option<&ResponseHeader>) -> Vec<u8> {
-    header.map(wire).unwrap_or_default()
+/// JSON with the fields of the header beside the others.
+#[derive(Serialize)]
+struct Flat<T> {
+    #[serde(flatten)]
+    header: Option<ResponseHeader>,
+    #[serde(flatten)]
+    rest: T,
+}
+
+/// A lease that was granted or renewed.
+#[derive(Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+struct Lifetime<'a> {
+    id: i64,
+    ttl: i64,
+    #[serde(rename = "Error", skip_serializing_if = "json::is_empty")]
+    error: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "kebab-case")]
+struct TimeToLive {
+    id: i64,
+    ttl: i64,
+    granted_ttl: i64,
+    keys: Option<Vec<String>>,
 }
 
 impl Printer {
     pub(crate) fn grant(&self, r: &LeaseGrantResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(
-                message::header_fields(r.header.as_ref())
-                    .with("ID", Json::Int(r.id))
-                    .with("TTL", Json::Int(r.ttl))
-                    .with("Error", Json::str(&r.error)),
-            ),
-            Format::Fields => self.fields(|f| {
-                f.header(r.header.as_ref());
-                f.lease("ID", r.id);
-                f.field("TTL", r.ttl);
-            }),
-            Format::Protobuf => header_wire(r.header.as_ref()),
-            Format::Simple | Format::Table => line(format_args!("lease {:016x} granted with TTL({}s)", r.id, r.ttl)),
-        }
-    }
-
-    pub(crate) fn revoke(&self, id: i64, r: &LeaseRevokeResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(message::answer(r.header.as_ref())),
-            Format::Fields => self.fields(|f| f.header(r.header.as_ref())),
-            Format::Protobuf => wire(r),
-            Format::Simple | Format::Table => line(format_args!("lease {id:016x} revoked")),
-        }
+        let simple = format!("lease {:016x} granted with TTL({}s)", r.id, r.ttl);
+        self.lifetime(r.header, &Lifetime { id: r.id, ttl: r.ttl, error: Some(&r.error) }, &simple)
     }
 
     pub(crate) fn keep_alive(&self, r: &LeaseKeepAliveResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(
-                message::header_fields(r.header.as_ref()).with("ID", Json::Int(r.id)).with("TTL", Json::Int(r.ttl)),
-            ),
-            Format::Fields => self.fields(|f| {
-                f.header(r.header.as_ref());
-                f.lease("ID", r.id);
-                f.field("TTL", r.ttl);
-            }),
-            Format::Protobuf => header_wire(r.header.as_ref()),
-            Format::Simple | Format::Table => line(format_args!("lease {:016x} keepalived with TTL({})", r.id, r.ttl)),
-        }
+        let simple = format!("lease {:016x} keepalived with TTL({})", r.id, r.ttl);
+        self.lifetime(r.header, &Lifetime { id: r.id, ttl: r.ttl, error: None }, &simple)
+    }
+
+    fn lifetime(&self, header: Option<ResponseHeader>, lease: &Lifetime<'_>, simple: &str) -> Vec<u8> {
+        self.lease_response(
+            header,
+            || lease,
+            line(simple),
+            |f| {
+                f.lease("ID", lease.id);
+                f.field("TTL", lease.ttl);
+            },
+        )
     }
 
     pub(crate) fn time_to_live(&self, r: &LeaseTimeToLiveResponse, with_keys: bool) -> Vec<u8> {
-        match self.format {
-            Format::Json => {
-                let keys: Vec<Json> = r.keys.iter().map(|k| Json::base64(k)).collect();
-                line(
-                    message::header_fields(r.header.as_ref())
-                        .with("id", Json::Int(r.id))
-                        .with("ttl", Json::Int(r.ttl))
-                        .with("granted-ttl", Json::Int(r.granted_ttl))
-                        .with("keys", if keys.is_empty() { Json::Null } else { Json::List(keys) }),
-                )
-            }
-            Format::Fields => self.fields(|f| {
-                f.header(r.header.as_ref());
-                f.lease("ID", r.id);
-                f.field("TTL", r.ttl);
-                f.field("GrantedTTL", r.granted_ttl);
-                r.keys.iter().for_each(|k| f.quoted("Key", k));
-            }),
-            Format::Protobuf => header_wire(r.header.as_ref()),
-            Format::Simple | Format::Table => simple_time_to_live(r, with_keys),
-        }
+        let json = || {
+            let keys = (!r.keys.is_empty()).then(|| r.keys.iter().map(|key| BASE64_STANDARD.encode(key)).collect());
+            TimeToLive { id: r.id, ttl: r.ttl, granted_ttl: r.granted_ttl, keys }
+        };
+        let fields = |f: &mut Fields| {
+            f.lease("ID", r.id);
+            f.field("TTL", r.ttl);
+            f.field("GrantedTTL", r.granted_ttl);
+            r.keys.iter().for_each(|key| f.quoted("Key", key));
+        };
+        self.lease_response(r.header, json, simple_time_to_live(r, with_keys), fields)
     }
 
     pub(crate) fn leases(&self, r: &LeaseLeasesResponse) -> Vec<u8> {
+        #[derive(Serialize)]
+        struct Leases {
+            leases: Vec<Lease>,
+        }
+        #[derive(Serialize)]
+        struct Lease {
+            id: i64,
+        }
+        let ids = || r.leases.iter().map(|lease| lease.id);
+        let json = || Leases { leases: ids().map(|id| Lease { id }).collect() };
+        let mut simple = line(format_args!("found {} leases", r.leases.len()));
+        simple.extend(ids().flat_map(|id| line(format_args!("{id:016x}"))));
+        self.lease_response(r.header, json, simple, |f| ids().for_each(|id| f.lease("ID", id)))
+    }
+
+    /// Formats a response about leases like etcdctl: its JSON is flat, and its protobuf is only the header.
+    fn lease_response<T: Serialize>(
+        &self,
+        header: Option<ResponseHeader>,
+        json: impl FnOnce() -> T,
+        simple: Vec<u8>,
+        fields: impl FnOnce(&mut Fields),
+    ) -> Vec<u8> {
         match self.format {
-            Format::Json => {
-                let leases = r.leases.iter().map(|l| Object::default().with("id", Json::Int(l.id)).into()).collect();
-                line(message::header_fields(r.header.as_ref()).with("leases", Json::List(leases)))
-            }
+            Format::Json => json::line(Flat { header, rest: json() }).into(),
             Format::Fields => self.fields(|f| {
-                f.header(r.header.as_ref());
-                r.leases.iter().for_each(|l| f.lease("ID", l.id));
+                f.header(header);
+                fields(f);
             }),
-            Format::Protobuf => header_wire(r.header.as_ref()),
-            Format::Simple | Format::Table => {
-                let mut out = line(format_args!("found {} leases", r.leases.len()));
-                out.extend(r.leases.iter().flat_map(|l| line(format_args!("{:016x}", l.id))));
-                out
-            }
+            Format::Protobuf => wire(&header.unwrap_or_default()),
+            Format::Simple | Format::Table => simple,
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Formats answers about members and the leader.
+//! Formats answers about members.
 
-use stentor_proto::etcdserverpb::{Member, MemberAddResponse, MemberListResponse, MoveLeaderResponse};
+use serde::Serialize;
+use stentor_proto::etcdserverpb::{Member, MemberAddResponse, MemberListResponse, ResponseHeader};
 
 use super::fields::Fields;
-use super::{Format, Printer, line, message, wire};
-use crate::json::{Json, Object};
-use crate::table::Table;
+use super::{Format, Printer, line, wire};
+use crate::json;
 
 /// A change of the members.
 #[derive(Debug)]
@@ -22,20 +22,18 @@ pub(crate) struct MemberChange {
 impl Printer {
     pub(crate) fn members(&self, r: &MemberListResponse) -> Vec<u8> {
         match self.format {
-            Format::Json => line(self.members_json(None, r)),
+            Format::Json => self.members_json(None, r).into(),
             Format::Fields => self.fields(|f| {
-                f.header(r.header.as_ref());
+                f.header(r.header);
                 for member in &r.members {
                     member_fields(member, f);
                 }
             }),
             Format::Protobuf => wire(r),
-            Format::Table => {
-                let mut table = Table::new(&["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"]);
-                r.members.iter().for_each(|m| table.row(member_cells(m)));
-                table.to_string().into_bytes()
+            Format::Simple | Format::Table => {
+                let columns = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
+                self.rows(&columns, r.members.iter().map(member_cells))
             }
-            Format::Simple => r.members.iter().flat_map(|m| line(member_cells(m).join(", "))).collect(),
         }
     }
 
@@ -46,7 +44,7 @@ impl Printer {
                 let cluster = members.header.unwrap_or_default().cluster_id;
                 line(format_args!("Member {id:16x} {done} cluster {cluster:16x}"))
             }
-            (Format::Json, _) => line(self.members_json(added.as_ref(), members)),
+            (Format::Json, _) => self.members_json(added.clone(), members).into(),
             (Format::Protobuf, Some(_)) => {
                 let MemberListResponse { header, members } = members.clone();
                 wire(&MemberAddResponse { header, member: added.clone(), members })
@@ -56,38 +54,46 @@ impl Printer {
         }
     }
 
-    pub(crate) fn leader_moved(&self, from: u64, to: u64, r: &MoveLeaderResponse) -> Vec<u8> {
-        match self.format {
-            Format::Json => line(message::answer(r.header.as_ref())),
-            Format::Fields => self.fields(|f| f.header(r.header.as_ref())),
-            Format::Protobuf => wire(r),
-            Format::Simple | Format::Table => line(format_args!("Leadership transferred from {from:x} to {to:x}")),
+    fn members_json(&self, member: Option<Member>, r: &MemberListResponse) -> String {
+        let MemberListResponse { header, members } = r.clone();
+        let header = header.unwrap_or_default();
+        if !self.hex {
+            return json::line(MemberAddResponse { header: Some(header), member, members });
         }
-    }
-
-    fn members_json(&self, added: Option<&Member>, r: &MemberListResponse) -> Object {
-        let id = |id: u64| if self.hex { Json::Str(format!("{id:x}")) } else { Json::Uint(id) };
-        let header = r.header.unwrap_or_default();
-        let header = Object::default()
-            .with_some("cluster_id", id(header.cluster_id))
-            .with_some("member_id", id(header.member_id))
-            .with_some("revision", Json::Int(header.revision))
-            .with_some("raft_term", Json::Uint(header.raft_term));
-        let urls = |urls: &[String]| Json::List(urls.iter().map(Json::str).collect());
-        let member = |m: &Member| {
-            Object::default()
-                .with_some("ID", id(m.id))
-                .with_some("name", Json::str(&m.name))
-                .with_some("peerURLs", urls(&m.peer_ur_ls))
-                .with_some("clientURLs", urls(&m.client_ur_ls))
-                .with_some("isLearner", Json::Bool(m.is_learner))
-                .into()
+        let header = HexHeader {
+            cluster_id: format!("{:x}", header.cluster_id),
+            member_id: format!("{:x}", header.member_id),
+            rest: ResponseHeader { cluster_id: 0, member_id: 0, ..header },
         };
-        Object::default()
-            .with("header", header.into())
-            .with_some("member", added.map_or(Json::Null, member))
-            .with_some("members", Json::List(r.members.iter().map(member).collect()))
+        let hex = |member: Member| HexMember { id: format!("{:x}", member.id), rest: Member { id: 0, ..member } };
+        json::line(HexMembers { header, member: member.map(hex), members: members.into_iter().map(hex).collect() })
     }
+}
+
+/// The JSON for `--hex`. Its ids are strings, and those in each `rest` are zero, so that they are omitted.
+#[derive(Serialize)]
+struct HexMembers {
+    header: HexHeader,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    member: Option<HexMember>,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    members: Vec<HexMember>,
+}
+
+#[derive(Serialize)]
+struct HexHeader {
+    cluster_id: String,
+    member_id: String,
+    #[serde(flatten)]
+    rest: ResponseHeader,
+}
+
+#[derive(PartialEq, Serialize)]
+struct HexMember {
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(flatten)]
+    rest: Member,
 }
 
 fn member_cells(m: &Member) -> Vec<String> {

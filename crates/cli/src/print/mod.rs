@@ -8,7 +8,6 @@ mod history;
 mod kv;
 mod lease;
 mod members;
-mod message;
 mod relay;
 mod search;
 mod snapshot;
@@ -17,8 +16,9 @@ mod watch;
 mod watchers;
 
 pub(crate) use auth::range_text;
-pub(crate) use cluster::{Health, PerEndpoint, alarm_name};
+pub(crate) use cluster::{Health, alarm_name};
 pub(crate) use history::{diff_json, origin, pair_message, restore_json, stamp, versions_json};
+pub(crate) use kv::Show;
 pub(crate) use members::MemberChange;
 pub(crate) use search::search_json;
 pub(crate) use watch::event_type;
@@ -26,12 +26,18 @@ pub(crate) use watchers::WatcherList;
 
 use std::io::{IsTerminal as _, Write as _};
 
+use clap::ValueEnum;
 use prost::Message;
+use serde::Serialize;
+use stentor_proto::etcdserverpb::{LeaseRevokeResponse, ResponseHeader};
 
+use self::fields::Fields;
 use crate::failure::{Exit, Failure, Result};
+use crate::json;
+use crate::table::Table;
 
 /// An output format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
     Simple,
     Json,
@@ -42,24 +48,12 @@ pub(crate) enum Format {
 
 impl Format {
     pub(crate) fn parse(text: &str) -> Result<Format> {
-        match text {
-            "simple" => Ok(Format::Simple),
-            "json" => Ok(Format::Json),
-            "fields" => Ok(Format::Fields),
-            "table" => Ok(Format::Table),
-            "protobuf" => Ok(Format::Protobuf),
-            _ => Err(Failure::new(Exit::BadFeature, "unsupported output format")),
-        }
+        let mut all = Format::value_variants().iter().copied();
+        all.find(|format| format.name() == text).ok_or(Failure::new(Exit::BadFeature, "unsupported output format"))
     }
 
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Format::Simple => "simple",
-            Format::Json => "json",
-            Format::Fields => "fields",
-            Format::Table => "table",
-            Format::Protobuf => "protobuf",
-        }
+    pub(crate) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
     }
 }
 
@@ -85,6 +79,42 @@ impl Printer {
     /// Like [`refuse`](Self::refuse), for several formats.
     pub(crate) fn refuse_all(&self, unsupported: &[Format]) -> Result<()> {
         unsupported.iter().try_for_each(|format| self.refuse(*format))
+    }
+
+    /// Refuses all formats but `simple` and `json`, which is what most commands that etcdctl lacks have.
+    pub(crate) fn require_simple_or_json(&self) -> Result<()> {
+        self.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])
+    }
+
+    /// Formats a response whose JSON and protobuf are those of its message.
+    fn response(
+        &self,
+        response: &(impl Message + Serialize),
+        fields: impl FnOnce(&mut Fields),
+        simple: impl FnOnce() -> Vec<u8>,
+    ) -> Vec<u8> {
+        match self.format {
+            Format::Json => json::line(response).into(),
+            Format::Fields => self.fields(fields),
+            Format::Protobuf => wire(response),
+            Format::Simple | Format::Table => simple(),
+        }
+    }
+
+    /// Formats a response that consists only of a header. `done` describes the change.
+    pub(crate) fn change(&self, header: Option<ResponseHeader>, done: impl AsRef<[u8]>) -> Vec<u8> {
+        // All such messages have the same encodings, so this one stands for them.
+        self.response(&LeaseRevokeResponse { header }, |f| f.header(header), || [done.as_ref(), b"\n"].concat())
+    }
+
+    /// Formats rows as a table, or with commas between their cells.
+    fn rows(&self, columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Vec<u8> {
+        if self.format != Format::Table {
+            return rows.into_iter().flat_map(|cells| line(cells.join(", "))).collect();
+        }
+        let mut table = Table::new(columns);
+        rows.into_iter().for_each(|cells| table.row(cells));
+        table.to_string().into()
     }
 
     /// Formats a key or value for the `simple` format.

@@ -1,16 +1,17 @@
 //! Output of the `relay` commands.
 
+use serde::Serialize;
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::relaypb::{PromoteResponse, StatusResponse};
 
 use super::{Format, Printer, size};
-use crate::json::{Json, Object};
+use crate::json;
 
 impl Printer {
     /// Formats the status of each endpoint.
     pub(crate) fn relays(&self, all: &[(String, StatusResponse)]) -> String {
         if self.format == Format::Json {
-            return format!("{}\n", Json::List(all.iter().map(|(endpoint, s)| status_json(endpoint, s)).collect()));
+            return json::line(Vec::from_iter(all.iter().map(status_json)));
         }
         all.iter().map(|(endpoint, status)| status_text(endpoint, status)).collect::<Vec<_>>().join("\n")
     }
@@ -18,7 +19,8 @@ impl Printer {
     /// Formats the result of a promotion.
     pub(crate) fn promotion(&self, response: &PromoteResponse, is_dry_run: bool) -> String {
         if self.format == Format::Json {
-            return format!("{}\n", promotion_json(response, is_dry_run));
+            let response = PromoteResponse { header: None, ..response.clone() };
+            return json::line(PromotionJson { dry_run: is_dry_run, response });
         }
         let PromoteResponse { revision, fence_id, keys, leases, users, roles, pause_ms, .. } = response;
         if response.already_promoted {
@@ -47,7 +49,7 @@ impl Printer {
     /// Formats the result of `relay detach`.
     pub(crate) fn detached(&self, leases: u64) -> String {
         match self.format {
-            Format::Json => format!("{}\n", Json::Object(Object::default().with("leases", Json::Uint(leases)))),
+            Format::Json => json::line(serde_json::json!({ "leases": leases })),
             _ => format!("Detached from the source: {leases} inherited leases expire unless they are renewed here\n"),
         }
     }
@@ -84,39 +86,44 @@ fn status_text(endpoint: &str, status: &StatusResponse) -> String {
     lines.iter().map(|(name, value)| format!("{name:<10}{value}\n")).collect()
 }
 
-fn status_json(endpoint: &str, status: &StatusResponse) -> Json {
-    let object = Object::default()
-        .with("endpoint", Json::str(endpoint))
-        .with("state", Json::str(status.state().as_str_name().to_lowercase()))
-        .with("source", Json::List(status.source.iter().map(Json::str).collect()))
-        .with("revision", Json::Int(status.header.unwrap_or_default().revision))
-        .with("source_revision", Json::Int(status.source_revision))
-        .with("lag_revisions", Json::Uint(status.lag_revisions))
-        .with("lag_ms", Json::Uint(status.lag_ms))
-        .with("watchers", Json::Uint(status.watchers))
-        .with("inherited_leases", Json::Uint(status.inherited_leases))
-        .with("copied_bytes", Json::Uint(status.copied_bytes))
-        .with("sent_bytes", Json::Uint(status.sent_bytes))
-        .with("saved_bytes", Json::Uint(saved_bytes(status)));
-    Json::Object(object)
+#[derive(Serialize)]
+struct StatusJson<'a> {
+    endpoint: &'a str,
+    state: String,
+    source: &'a [String],
+    revision: i64,
+    source_revision: i64,
+    lag_revisions: u64,
+    lag_ms: u64,
+    watchers: u64,
+    inherited_leases: u64,
+    copied_bytes: u64,
+    sent_bytes: u64,
+    saved_bytes: u64,
 }
 
-fn promotion_json(response: &PromoteResponse, is_dry_run: bool) -> Json {
-    let object = Object::default()
-        .with("dry_run", Json::Bool(is_dry_run))
-        .with("already_promoted", Json::Bool(response.already_promoted))
-        .with("forced", Json::Bool(response.forced))
-        .with("revision", Json::Int(response.revision))
-        .with("lineage_revision", Json::Int(response.lineage_revision))
-        .with("fence_id", Json::Uint(response.fence_id))
-        .with("keys", Json::Uint(response.keys))
-        .with("leases", Json::Uint(response.leases))
-        .with("users", Json::Uint(response.users))
-        .with("roles", Json::Uint(response.roles))
-        .with("pause_ms", Json::Uint(response.pause_ms))
-        .with("source_clients", Json::List(response.source_clients.iter().map(Json::str).collect()))
-        .with("warnings", Json::List(response.warnings.iter().map(Json::str).collect()));
-    Json::Object(object)
+fn status_json((endpoint, status): &(String, StatusResponse)) -> StatusJson<'_> {
+    StatusJson {
+        endpoint,
+        state: status.state().as_str_name().to_lowercase(),
+        source: &status.source,
+        revision: status.header.unwrap_or_default().revision,
+        source_revision: status.source_revision,
+        lag_revisions: status.lag_revisions,
+        lag_ms: status.lag_ms,
+        watchers: status.watchers,
+        inherited_leases: status.inherited_leases,
+        copied_bytes: status.copied_bytes,
+        sent_bytes: status.sent_bytes,
+        saved_bytes: saved_bytes(status),
+    }
+}
+
+#[derive(Serialize)]
+struct PromotionJson {
+    dry_run: bool,
+    #[serde(flatten)]
+    response: PromoteResponse,
 }
 
 #[cfg(test)]

@@ -1,10 +1,12 @@
 //! Formats the results of a search.
 
+use bytes::Bytes;
+use serde::Serialize;
+use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::historypb::{Match, SearchResponse};
 
-use super::{Printer, message};
-use crate::escape;
-use crate::json::{Json, Object};
+use super::Printer;
+use crate::{escape, json};
 
 impl Printer {
     /// Formats one line for each match: the key, and the text around a match in its value.
@@ -26,23 +28,51 @@ impl Printer {
     }
 }
 
+#[derive(Serialize)]
+struct SearchJson<'a> {
+    #[serde(skip_serializing_if = "json::is_empty")]
+    header: Option<ResponseHeader>,
+    revision: i64,
+    matches: Vec<MatchJson<'a>>,
+    searched_keys: u64,
+    complete: bool,
+    #[serde(serialize_with = "json::base64", skip_serializing_if = "json::is_empty")]
+    next_key: &'a [u8],
+    #[serde(skip_serializing_if = "json::is_empty")]
+    restricted: bool,
+}
+
+#[derive(Serialize)]
+struct MatchJson<'a> {
+    #[serde(serialize_with = "json::base64")]
+    key: Bytes,
+    mod_revision: i64,
+    in_key: bool,
+    #[serde(serialize_with = "json::base64", skip_serializing_if = "json::is_empty")]
+    excerpt: &'a [u8],
+    #[serde(skip_serializing_if = "json::is_empty")]
+    excerpt_offset: u64,
+}
+
 /// Formats the sum of all pages.
-pub(crate) fn search_json(found: &SearchResponse) -> Object {
-    let one = |found: &Match| {
+pub(crate) fn search_json(found: &SearchResponse) -> String {
+    let matches = found.matches.iter().map(|found| {
         let pair = found.version.clone().and_then(|version| version.kv).unwrap_or_default();
-        Object::default()
-            .with("key", Json::base64(&pair.key))
-            .with("mod_revision", Json::Int(pair.mod_revision))
-            .with("in_key", Json::Bool(found.in_key))
-            .with_some("excerpt", Json::base64(&found.excerpt))
-            .with_some("excerpt_offset", Json::Uint(found.excerpt_offset))
-            .into()
-    };
-    message::answer(found.header.as_ref())
-        .with("revision", Json::Int(found.at.unwrap_or_default().revision))
-        .with("matches", Json::List(found.matches.iter().map(one).collect()))
-        .with("searched_keys", Json::Uint(found.searched_keys))
-        .with("complete", Json::Bool(found.next_key.is_empty()))
-        .with_some("next_key", Json::base64(&found.next_key))
-        .with_some("restricted", Json::Bool(found.restricted))
+        MatchJson {
+            key: pair.key,
+            mod_revision: pair.mod_revision,
+            in_key: found.in_key,
+            excerpt: &found.excerpt,
+            excerpt_offset: found.excerpt_offset,
+        }
+    });
+    json::line(SearchJson {
+        header: found.header,
+        revision: found.at.unwrap_or_default().revision,
+        matches: matches.collect(),
+        searched_keys: found.searched_keys,
+        complete: found.next_key.is_empty(),
+        next_key: &found.next_key,
+        restricted: found.restricted,
+    })
 }

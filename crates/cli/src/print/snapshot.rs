@@ -1,41 +1,41 @@
 //! Formats information about a snapshot file.
 
+use serde::Serialize;
 use stentor_cli::snapshot::Summary;
 
-use super::{Format, Printer, line};
-use crate::go;
-use crate::json::{Json, Object};
-use crate::table::Table;
+use super::{Format, Printer};
+use crate::{go, json};
 
-/// Placeholder for unknown values, if this version can't read the snapshot's header.
-const UNKNOWN: &str = "-";
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SnapshotJson {
+    hash: u32,
+    revision: Option<i64>,
+    total_key: Option<u64>,
+    total_size: u64,
+}
 
 impl Printer {
     pub(crate) fn snapshot(&self, summary: &Summary) -> Vec<u8> {
-        let head = summary.head.as_ref();
-        let revision = || head.map_or(UNKNOWN.to_owned(), |h| h.revision.to_string());
-        let keys = || head.map_or(UNKNOWN.to_owned(), |h| h.total_keys.to_string());
-        let cells = || vec![format!("{:08x}", summary.short_hash()), revision(), keys(), go::bytes(summary.size)];
+        let hash = summary.short_hash();
+        let (revision, total_key) = summary.head.as_ref().map(|head| (head.revision, head.total_keys)).unzip();
         match self.format {
-            Format::Json => line(
-                Object::default()
-                    .with("hash", Json::Uint(summary.short_hash().into()))
-                    .with("revision", head.map_or(Json::Null, |h| Json::Int(h.revision)))
-                    .with("totalKey", head.map_or(Json::Null, |h| Json::Uint(h.total_keys)))
-                    .with("totalSize", Json::Uint(summary.size)),
-            ),
+            Format::Json => json::line(SnapshotJson { hash, revision, total_key, total_size: summary.size }).into(),
             Format::Fields => self.fields(|f| {
-                f.field("Hash", summary.short_hash());
-                f.field("Revision", revision());
-                f.field("Keys", keys());
+                f.field("Hash", hash);
+                f.field("Revision", known(revision));
+                f.field("Keys", known(total_key));
                 f.field("Size", summary.size);
             }),
-            Format::Table => {
-                let mut table = Table::new(&["hash", "revision", "total keys", "total size"]);
-                table.row(cells());
-                table.to_string().into_bytes()
-            }
-            Format::Simple | Format::Protobuf => line(cells().join(", ")),
+            _ => self.rows(
+                &["hash", "revision", "total keys", "total size"],
+                [vec![format!("{hash:08x}"), known(revision), known(total_key), go::bytes(summary.size)]],
+            ),
         }
     }
+}
+
+/// Formats a value of the snapshot's header, which this version may be unable to read.
+fn known(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
 }

@@ -2,15 +2,15 @@
 
 use stentor_proto::introspectionpb::{PrefixUsage, TopResponse};
 
-use super::{Format, Printer, coverage, line, message, size, wire};
-use crate::json::{Json, Object};
+use super::{Format, Printer, coverage, size, wire};
+use crate::json;
 use crate::table::Table;
 
 impl Printer {
     /// `errors` are those of the member's status. Only the formats for people show them.
     pub(crate) fn top(&self, response: &TopResponse, errors: &[String]) -> Vec<u8> {
         let table = match self.format {
-            Format::Json => return line(json(response)),
+            Format::Json => return json::line(response).into(),
             Format::Protobuf => return wire(response),
             Format::Table => self.usage_rows(response).to_string(),
             Format::Simple | Format::Fields => self.usage_rows(response).plain(&[7]),
@@ -93,38 +93,6 @@ fn notes(response: &TopResponse) -> String {
         out += "`stentorctl compaction now` discards the history of ALL keys, and `compaction 1h` all but an hour.\n";
     }
     out + &coverage::notes(response.coverage.as_ref())
-}
-
-fn json(response: &TopResponse) -> Object {
-    message::answer(response.header.as_ref())
-        .with_some("total", response.total.as_ref().map_or(Json::Null, usage_json))
-        .with("rows", Json::List(response.rows.iter().map(usage_json).collect()))
-        .with_some("others", response.others.as_ref().map_or(Json::Null, usage_json))
-        .with_some("unexplained_bytes", Json::Uint(response.unexplained_bytes))
-        .with("lease_bytes", Json::Uint(response.lease_bytes))
-        .with("used_bytes", Json::Uint(response.used_bytes))
-        .with("quota_bytes", Json::Uint(response.quota_bytes))
-        .with_some("coverage", coverage::json(response.coverage.as_ref()))
-        .with("refresh_ms", Json::Uint(response.refresh_ms))
-}
-
-fn usage_json(usage: &PrefixUsage) -> Json {
-    Object::default()
-        .with("key", Json::base64(&usage.key))
-        .with("is_prefix", Json::Bool(usage.is_prefix))
-        .with("keys", Json::Uint(usage.keys))
-        .with("bytes", Json::Uint(usage.bytes))
-        .with_some("bytes_estimated", Json::Bool(usage.bytes_estimated))
-        .with("stored_bytes", Json::Uint(usage.stored_bytes))
-        .with_some("stored_estimated", Json::Bool(usage.stored_estimated))
-        .with("history_bytes", Json::Uint(usage.history_bytes))
-        .with_some("history_estimated", Json::Bool(usage.history_estimated))
-        .with("versions", Json::Uint(usage.versions))
-        .with("writes_per_minute", Json::Uint(usage.writes_per_minute))
-        .with_some("writes_estimated", Json::Bool(usage.writes_estimated))
-        .with("watchers", Json::Uint(usage.watchers))
-        .with_some("watchers_estimated", Json::Bool(usage.watchers_estimated))
-        .into()
 }
 
 #[cfg(test)]

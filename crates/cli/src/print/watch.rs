@@ -1,17 +1,17 @@
 //! Formats watch responses.
 
-use stentor_proto::etcdserverpb::WatchResponse;
+use serde::Serialize;
+use stentor_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 
-use super::{Format, Printer, line, message, wire};
-use crate::json::{Json, Object};
+use super::{Format, Printer, line, wire};
+use crate::json;
 
 /// Returns `PUT`, `DELETE`, or the number of an event type from a later protocol version.
 pub(crate) fn event_type(event: &Event) -> String {
     match EventType::try_from(event.r#type) {
-        Ok(EventType::Put) => "PUT".to_owned(),
-        Ok(EventType::Delete) => "DELETE".to_owned(),
+        Ok(known) => known.as_str_name().to_owned(),
         Err(_) => event.r#type.to_string(),
     }
 }
@@ -19,9 +19,16 @@ pub(crate) fn event_type(event: &Event) -> String {
 impl Printer {
     pub(crate) fn watch(&self, response: &WatchResponse) -> Vec<u8> {
         match self.format {
-            Format::Json => line(json(response)),
+            Format::Json => json::line(WatchJson {
+                header: response.header.unwrap_or_default(),
+                events: &response.events,
+                compact_revision: response.compact_revision,
+                canceled: response.canceled,
+                created: response.created,
+            })
+            .into(),
             Format::Fields => self.fields(|f| {
-                f.header(response.header.as_ref());
+                f.header(response.header);
                 for event in &response.events {
                     f.field("Type", event_type(event));
                     event.prev_kv.iter().for_each(|kv| f.pair("Prev", kv));
@@ -35,18 +42,17 @@ impl Printer {
     }
 
     fn event(&self, event: &Event) -> Vec<u8> {
-        let mut out = line(event_type(event));
-        out.extend(event.prev_kv.iter().flat_map(|kv| self.pair(kv)));
-        out.extend(self.pair(event.kv.as_ref().unwrap_or(&KeyValue::default())));
-        out
+        let pair = event.kv.clone().unwrap_or_default();
+        [line(event_type(event)), self.pairs(event.prev_kv.as_slice()), self.pairs(&[pair])].concat()
     }
 }
 
-fn json(response: &WatchResponse) -> Object {
-    Object::default()
-        .with("Header", message::header_fields(response.header.as_ref()).into())
-        .with("Events", Json::List(response.events.iter().map(message::event).collect()))
-        .with("CompactRevision", Json::Int(response.compact_revision))
-        .with("Canceled", Json::Bool(response.canceled))
-        .with("Created", Json::Bool(response.created))
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct WatchJson<'a> {
+    header: ResponseHeader,
+    events: &'a [Event],
+    compact_revision: i64,
+    canceled: bool,
+    created: bool,
 }

@@ -8,9 +8,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use stentor_proto::introspectionpb::{Watcher, WatcherState, WatchersResponse};
+use stentor_proto::serialize::state_name;
 use stentor_proto::{KeyRange, RangeEnd};
 
-use super::{Format, Printer, coverage, line, size, wire};
+use super::{Format, Printer, coverage, size};
 use crate::table::Table;
 use crate::{escape, go};
 
@@ -85,20 +86,17 @@ impl Rates {
 impl Printer {
     pub(crate) fn watchers(&self, list: &WatcherList) -> Vec<u8> {
         let r = &list.response;
-        match self.format {
-            Format::Json => line(structured::json(r)),
-            Format::Fields => self.fields(|f| structured::fields(r, f)),
-            Format::Protobuf => wire(r),
-            Format::Table => format!("{}\n{}{}", summary(r), self.rows(list).0, notes(list)).into_bytes(),
-            Format::Simple => {
-                let (table, left) = self.rows(list);
-                format!("{}\n\n{}{}", summary(r), table.plain(&left), notes(list)).into_bytes()
-            }
-        }
+        let for_people = || {
+            let (table, left) = self.table(list);
+            let rows =
+                if self.format == Format::Table { table.to_string() } else { format!("\n{}", table.plain(&left)) };
+            format!("{}\n{rows}{}", summary(r), notes(list)).into()
+        };
+        self.response(r, |f| structured::fields(r, f), for_people)
     }
 
     /// Returns the rows, and the indexes of the left-aligned columns in plain text.
-    fn rows(&self, list: &WatcherList) -> (Table, Vec<usize>) {
+    fn table(&self, list: &WatcherList) -> (Table, Vec<usize>) {
         let options = if list.rates.is_some() { 13 } else { 11 };
         let (mut table, mut left) = match list.streams_only {
             true => (stream_rows(list), vec![1, 2]),
@@ -206,7 +204,7 @@ fn stream_rows(list: &WatcherList) -> Table {
 /// Returns the totals in one line.
 fn summary(r: &WatchersResponse) -> String {
     let t = r.totals.unwrap_or_default();
-    let revision = r.header.as_ref().map_or(0, |h| h.revision);
+    let revision = r.header.map_or(0, |h| h.revision);
     let compacted = if t.compact_revision < 0 { String::new() } else { format!(", compacted {}", t.compact_revision) };
     let slowest = match (t.slowest_lag_revisions, t.slowest_lag_ms) {
         (0, 0) => "none behind".to_owned(),
@@ -247,15 +245,6 @@ fn notes(list: &WatcherList) -> String {
 fn client(user_agent: &str) -> String {
     let name = user_agent.split_once(" stentor-client/").map_or(user_agent, |(name, _)| name);
     cut(known(&escape::text(name)), AGENT_CHARS)
-}
-
-fn state_name(state: WatcherState) -> &'static str {
-    match state {
-        WatcherState::Synced => "synced",
-        WatcherState::Unsynced => "unsynced",
-        WatcherState::Blocked => "blocked",
-        WatcherState::Unspecified => "unknown",
-    }
 }
 
 fn options(w: &Watcher) -> Vec<&'static str> {

@@ -16,13 +16,29 @@ pub struct User {
     #[prost(message, optional, tag = "4")]
     pub options: ::core::option::Option<UserAddOptions>,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Permission {
     #[prost(enumeration = "permission::Type", tag = "1")]
+    #[cfg_attr(feature = "serde", serde(rename = "permType"))]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub perm_type: i32,
     #[prost(bytes = "bytes", tag = "2")]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::base64"))]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "3")]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::base64"))]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub range_end: ::prost::bytes::Bytes,
 }
 /// Nested message and enum types in `Permission`.

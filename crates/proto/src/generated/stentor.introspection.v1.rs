@@ -61,10 +61,15 @@ pub mod watchers_request {
         }
     }
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchersResponse {
     /// lags are relative to the revision of the member that has the watcher
     #[prost(message, optional, tag = "1")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub header: ::core::option::Option<
         super::super::super::etcdserverpb::ResponseHeader,
     >,
@@ -72,6 +77,10 @@ pub struct WatchersResponse {
     #[prost(uint64, tag = "2")]
     pub now_unix_ms: u64,
     #[prost(message, optional, tag = "3")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub totals: ::core::option::Option<Totals>,
     /// furthest behind first
     #[prost(message, repeated, tag = "4")]
@@ -80,10 +89,15 @@ pub struct WatchersResponse {
     #[prost(message, repeated, tag = "5")]
     pub streams: ::prost::alloc::vec::Vec<Stream>,
     #[prost(message, optional, tag = "6")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub coverage: ::core::option::Option<Coverage>,
 }
 /// Whose watchers a response includes. The watchers of a relay are never among those of its source, nor the other way
 /// round: the source only sees the relay's own.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Coverage {
     /// all members of the cluster, by name
@@ -91,8 +105,13 @@ pub struct Coverage {
     pub members: ::prost::alloc::vec::Vec<CoveredMember>,
     /// these are the members of a relay
     #[prost(bool, tag = "2")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub is_relay: bool,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CoveredMember {
     #[prost(uint64, tag = "1")]
@@ -102,12 +121,21 @@ pub struct CoveredMember {
     pub name: ::prost::alloc::string::String,
     /// why its watchers are missing; empty if they are included
     #[prost(string, tag = "3")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub error: ::prost::alloc::string::String,
     /// it had more rows than it could send; totals include them, and the member lists them if it is asked directly
     #[prost(bool, tag = "4")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub truncated: bool,
 }
 /// Totals of all watchers and streams, regardless of filters.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Totals {
     #[prost(uint64, tag = "1")]
@@ -134,18 +162,36 @@ pub struct Totals {
     #[prost(int64, tag = "9")]
     pub compact_revision: i64,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Watcher {
+    /// the member that serves it; a stream is identified by this and stream_id
+    #[prost(uint64, tag = "15")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
+    pub member_id: u64,
     #[prost(uint64, tag = "1")]
     pub stream_id: u64,
     #[prost(int64, tag = "2")]
     pub watch_id: i64,
     /// as requested by the client, truncated to 1,024 bytes
     #[prost(bytes = "bytes", tag = "3")]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::base64"))]
     pub key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "4")]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::base64"))]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub range_end: ::prost::bytes::Bytes,
     #[prost(enumeration = "WatcherState", tag = "5")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "crate::serialize::watcher_state")
+    )]
     pub state: i32,
     /// next revision that the watcher needs
     #[prost(int64, tag = "6")]
@@ -166,17 +212,34 @@ pub struct Watcher {
     #[prost(uint64, tag = "11")]
     pub bytes: u64,
     #[prost(bool, tag = "12")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub prev_kv: bool,
     #[prost(bool, tag = "13")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub progress_notify: bool,
     #[prost(bool, tag = "14")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub fragment: bool,
-    /// the member that serves it; a stream is identified by this and stream_id
-    #[prost(uint64, tag = "15")]
-    pub member_id: u64,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Stream {
+    /// the member that serves it
+    #[prost(uint64, tag = "17")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
+    pub member_id: u64,
     /// unique within its member, while that runs
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -215,10 +278,11 @@ pub struct Stream {
     pub held_bytes: u64,
     /// number of its watchers that pass the filters, if any filter was given
     #[prost(uint64, tag = "16")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub matching: u64,
-    /// the member that serves it
-    #[prost(uint64, tag = "17")]
-    pub member_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopRequest {
@@ -292,47 +356,70 @@ pub mod top_request {
         }
     }
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TopResponse {
     #[prost(message, optional, tag = "1")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub header: ::core::option::Option<
         super::super::super::etcdserverpb::ResponseHeader,
     >,
     /// All keys with the requested prefix. For the empty prefix, its stored_bytes are exact, and together with lease_bytes
     /// they are used_bytes.
     #[prost(message, optional, tag = "2")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub total: ::core::option::Option<PrefixUsage>,
     /// a prefix that has nearly all keys is replaced by the prefixes below it
     #[prost(message, repeated, tag = "3")]
     pub rows: ::prost::alloc::vec::Vec<PrefixUsage>,
-    /// callers that wait this long before they ask again cost less than 1 % of a CPU
-    #[prost(uint64, tag = "4")]
-    pub refresh_ms: u64,
+    /// the keys of `total` that are in none of the rows; missing if there are none
+    #[prost(message, optional, tag = "9")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
+    pub others: ::core::option::Option<PrefixUsage>,
+    /// Only for the empty prefix: the part of total.stored_bytes that is in no row and not in total.history_bytes. A
+    /// compaction is about to free it, or else the sample has missed it.
+    #[prost(uint64, tag = "8")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
+    pub unexplained_bytes: u64,
+    /// the part of used_bytes that leases count, without their keys
+    #[prost(uint64, tag = "7")]
+    pub lease_bytes: u64,
     /// what the whole store counts towards the quota, as dbSize of Status
     #[prost(uint64, tag = "5")]
     pub used_bytes: u64,
     /// 0 if there is no quota
     #[prost(uint64, tag = "6")]
     pub quota_bytes: u64,
-    /// the part of used_bytes that leases count, without their keys
-    #[prost(uint64, tag = "7")]
-    pub lease_bytes: u64,
-    /// Only for the empty prefix: the part of total.stored_bytes that is in no row and not in total.history_bytes. A
-    /// compaction is about to free it, or else the sample has missed it.
-    #[prost(uint64, tag = "8")]
-    pub unexplained_bytes: u64,
-    /// the keys of `total` that are in none of the rows; missing if there are none
-    #[prost(message, optional, tag = "9")]
-    pub others: ::core::option::Option<PrefixUsage>,
     /// whose watchers are counted
     #[prost(message, optional, tag = "10")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub coverage: ::core::option::Option<Coverage>,
+    /// callers that wait this long before they ask again cost less than 1 % of a CPU
+    #[prost(uint64, tag = "4")]
+    pub refresh_ms: u64,
 }
 /// Size and activity of a prefix, or of a single key.
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PrefixUsage {
     /// truncated to 1,024 bytes
     #[prost(bytes = "bytes", tag = "1")]
+    #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::base64"))]
     pub key: ::prost::bytes::Bytes,
     #[prost(bool, tag = "2")]
     pub is_prefix: bool,
@@ -343,7 +430,29 @@ pub struct PrefixUsage {
     #[prost(uint64, tag = "4")]
     pub bytes: u64,
     #[prost(bool, tag = "5")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub bytes_estimated: bool,
+    /// what it counts towards the quota: all versions that were not compacted, each with some 30 bytes of revisions
+    #[prost(uint64, tag = "12")]
+    pub stored_bytes: u64,
+    #[prost(bool, tag = "13")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
+    pub stored_estimated: bool,
+    /// the part of stored_bytes for replaced and deleted versions, which a compaction at the newest revision would free
+    #[prost(uint64, tag = "14")]
+    pub history_bytes: u64,
+    #[prost(bool, tag = "15")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
+    pub history_estimated: bool,
     /// number of changes that were not compacted, including those of deleted keys; always exact
     #[prost(uint64, tag = "6")]
     pub versions: u64,
@@ -351,23 +460,21 @@ pub struct PrefixUsage {
     #[prost(uint64, tag = "8")]
     pub writes_per_minute: u64,
     #[prost(bool, tag = "9")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub writes_estimated: bool,
     /// watchers of all members whose range lies within the prefix
     #[prost(uint64, tag = "10")]
     pub watchers: u64,
     /// there may be more: see TopResponse.coverage
     #[prost(bool, tag = "11")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub watchers_estimated: bool,
-    /// what it counts towards the quota: all versions that were not compacted, each with some 30 bytes of revisions
-    #[prost(uint64, tag = "12")]
-    pub stored_bytes: u64,
-    #[prost(bool, tag = "13")]
-    pub stored_estimated: bool,
-    /// the part of stored_bytes for replaced and deleted versions, which a compaction at the newest revision would free
-    #[prost(uint64, tag = "14")]
-    pub history_bytes: u64,
-    #[prost(bool, tag = "15")]
-    pub history_estimated: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicationRequest {

@@ -109,9 +109,14 @@ pub struct PromoteRequest {
     #[prost(int64, tag = "3")]
     pub lease_ttl_seconds: i64,
 }
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteResponse {
     #[prost(message, optional, tag = "1")]
+    #[cfg_attr(
+        feature = "serde",
+        serde(skip_serializing_if = "crate::serialize::is_empty")
+    )]
     pub header: ::core::option::Option<
         super::super::super::etcdserverpb::ResponseHeader,
     >,
@@ -124,6 +129,9 @@ pub struct PromoteResponse {
     /// last revision that was copied from the source
     #[prost(int64, tag = "4")]
     pub revision: i64,
+    /// revision at which a forced promotion has continued; all earlier ones are compacted
+    #[prost(int64, tag = "13")]
+    pub lineage_revision: i64,
     /// member id in the CORRUPT alarm that was raised at the source; 0 if there is none
     #[prost(uint64, tag = "5")]
     pub fence_id: u64,
@@ -138,15 +146,12 @@ pub struct PromoteResponse {
     /// time for which writes had to wait
     #[prost(uint64, tag = "10")]
     pub pause_ms: u64,
-    /// consequences that the operator should know
-    #[prost(string, repeated, tag = "11")]
-    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// descriptions of the clients that use the source without this relay; `warnings` says which can't be seen
     #[prost(string, repeated, tag = "12")]
     pub source_clients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// revision at which a forced promotion has continued; all earlier ones are compacted
-    #[prost(int64, tag = "13")]
-    pub lineage_revision: i64,
+    /// consequences that the operator should know
+    #[prost(string, repeated, tag = "11")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DetachRequest {

@@ -9,12 +9,12 @@ mod tests;
 use std::fmt::Write as _;
 
 use clap::ValueEnum;
+use serde::Serialize;
 
-use crate::escape;
 use crate::failure::{Exit, Failure, Result};
-use crate::json::{Json, Object};
 use crate::print::{Format, show};
 use crate::session::Session;
+use crate::{escape, json};
 
 /// Check all members of a cluster for what will cause trouble later
 #[derive(Debug, clap::Args)]
@@ -76,7 +76,7 @@ struct Finding {
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        session.printer.refuse_all(&[Format::Fields, Format::Table, Format::Protobuf])?;
+        session.printer.require_simple_or_json()?;
         // Invalid settings say nothing about the cluster.
         session.client()?;
         let cluster = survey::survey(session).await;
@@ -123,15 +123,25 @@ fn text(findings: &[(Check, Finding)]) -> String {
 }
 
 fn json(findings: &[(Check, Finding)], passed: bool) -> String {
-    let object = |(check, finding): &(Check, Finding)| {
-        Object::default()
-            .with("check", Json::str(name(check)))
-            .with("status", Json::str(name(finding.status)))
-            .with("members", Json::List(finding.members.iter().map(Json::str).collect()))
-            .with("message", Json::str(finding.message.trim_end()))
-            .with("advice", Json::str(finding.advice.replace('\n', " ")))
-            .into()
-    };
-    let findings = Json::List(findings.iter().map(object).collect());
-    format!("{}\n", Object::default().with("passed", Json::Bool(passed)).with("findings", findings))
+    #[derive(Serialize)]
+    struct Report<'a> {
+        passed: bool,
+        findings: Vec<Entry<'a>>,
+    }
+    #[derive(Serialize)]
+    struct Entry<'a> {
+        check: String,
+        status: String,
+        members: &'a [String],
+        message: &'a str,
+        advice: String,
+    }
+    let findings = findings.iter().map(|(check, Finding { status, members, message, advice })| Entry {
+        check: name(check),
+        status: name(status),
+        members,
+        message: message.trim_end(),
+        advice: advice.replace('\n', " "),
+    });
+    json::line(Report { passed, findings: findings.collect() })
 }

@@ -1,15 +1,14 @@
 //! `status`: the members at a glance, from the doctor's survey.
 
-use stentor_proto::etcdserverpb::StatusResponse;
+use serde::Serialize;
 
 use super::checks::FULL_PERCENT;
 use super::survey::{Server, survey};
-use crate::escape;
 use crate::failure::{Exit, Failure, Result};
-use crate::json::{Json, Object};
 use crate::print::{Format, show, size};
 use crate::session::Session;
 use crate::table::Table;
+use crate::{escape, json};
 
 /// Show all members, with their role, their health, and how full they are
 #[derive(Debug, clap::Args)]
@@ -28,73 +27,76 @@ impl Args {
         // Invalid settings say nothing about the cluster.
         session.client()?;
         let cluster = survey(session).await;
+        let servers: Vec<_> = cluster.servers.iter().map(Row::of).collect();
         let mut table = Table::new(&["name", "role", "revision", "used", "health"]);
-        cluster.servers.iter().for_each(|server| table.row(cells(server)));
+        servers.iter().for_each(|server| table.row(server.cells()));
         show(match session.printer.format {
-            Format::Json => {
-                let servers = Json::List(cluster.servers.iter().map(json).collect());
-                let is_complete = Json::Bool(cluster.members.is_some());
-                format!("{}\n", Object::default().with("servers", servers).with("has_all_members", is_complete))
-            }
+            Format::Json => json::line(Overview { servers: &servers, has_all_members: cluster.members.is_some() }),
             Format::Table => table.to_string(),
             _ => table.plain(&[0, 1, 3, 4]),
         })?;
         if cluster.members.is_none() {
             eprintln!("These are only the given endpoints, since none of them has listed the members of a cluster.");
         }
-        let mut statuses = cluster.servers.iter().filter_map(|server| server.status.as_ref().ok());
-        if statuses.any(|status| percent(status) >= Some(FULL_PERCENT)) {
+        if servers.iter().any(|server| server.percent() >= Some(FULL_PERCENT)) {
             eprintln!("Writes stop when the quota is full. `top` shows what fills it.");
         }
-        match cluster.servers.iter().filter(|server| problem(server).is_some()).count() {
+        match servers.iter().filter(|server| server.problem.is_some()).count() {
             0 => Ok(()),
             ill => Err(Failure::new(Exit::Error, format!("not healthy: {ill}; `doctor` says what to do"))),
         }
     }
 }
 
-fn problem(server: &Server) -> Option<&str> {
-    server.illness.as_ref().or(server.status.as_ref().err()).map(|why| why.trim_end())
+#[derive(Serialize)]
+struct Overview<'a> {
+    servers: &'a [Row<'a>],
+    has_all_members: bool,
 }
 
-fn role(server: &Server) -> Option<&'static str> {
-    server.status.as_ref().ok().map(|status| match status {
-        _ if server.is_relay => "relay",
-        _ if status.is_learner => "learner",
-        _ if status.leader == status.header.unwrap_or_default().member_id => "leader",
-        _ => "follower",
-    })
+/// What is shown of a server. Its role and figures are unknown if it doesn't answer.
+#[derive(Serialize)]
+struct Row<'a> {
+    name: &'a str,
+    role: Option<&'a str>,
+    revision: Option<i64>,
+    used_bytes: Option<i64>,
+    quota_bytes: Option<i64>,
+    problem: Option<&'a str>,
 }
 
-/// Returns the used share of the quota, if the server reports one.
-fn percent(status: &StatusResponse) -> Option<i64> {
-    (status.db_size_quota > 0).then(|| status.db_size.saturating_mul(100) / status.db_size_quota)
-}
+impl Row<'_> {
+    fn of(server: &Server) -> Row<'_> {
+        let status = server.status.as_ref().ok();
+        Row {
+            name: &server.name,
+            role: status.map(|status| match status {
+                _ if server.is_relay => "relay",
+                _ if status.is_learner => "learner",
+                _ if status.leader == status.header.unwrap_or_default().member_id => "leader",
+                _ => "follower",
+            }),
+            revision: status.map(|status| status.header.unwrap_or_default().revision),
+            used_bytes: status.map(|status| status.db_size),
+            quota_bytes: status.map(|status| status.db_size_quota),
+            problem: server.illness.as_ref().or(server.status.as_ref().err()).map(|why| why.trim_end()),
+        }
+    }
 
-fn cells(server: &Server) -> Vec<String> {
-    let status = server.status.as_ref().ok();
-    let used = |status: &StatusResponse| {
-        let [used, quota] = [status.db_size, status.db_size_quota].map(|bytes| size(bytes.unsigned_abs()));
-        percent(status).map_or_else(|| used.clone(), |percent| format!("{used} of {quota} ({percent} %)"))
-    };
-    let cells = [
-        Some(server.name.clone()),
-        role(server).map(str::to_owned),
-        status.map(|status| status.header.unwrap_or_default().revision.to_string()),
-        status.map(used),
-        Some(escape::text(problem(server).unwrap_or("ok"))),
-    ];
-    cells.map(|cell| cell.unwrap_or_else(|| "?".to_owned())).into()
-}
+    /// Returns the used share of the quota, if the server reports one.
+    fn percent(&self) -> Option<i64> {
+        Some(self.used_bytes?.saturating_mul(100) / self.quota_bytes.filter(|quota| *quota > 0)?)
+    }
 
-fn json(server: &Server) -> Json {
-    let figure = |read: fn(&StatusResponse) -> i64| server.status.as_ref().map_or(Json::Null, |it| Json::Int(read(it)));
-    Object::default()
-        .with("name", Json::str(&server.name))
-        .with("role", role(server).map_or(Json::Null, Json::str))
-        .with("revision", figure(|status| status.header.unwrap_or_default().revision))
-        .with("used_bytes", figure(|status| status.db_size))
-        .with("quota_bytes", figure(|status| status.db_size_quota))
-        .with("problem", problem(server).map_or(Json::Null, Json::str))
-        .into()
+    fn cells(&self) -> Vec<String> {
+        let [used, quota] =
+            [self.used_bytes, self.quota_bytes].map(|bytes| bytes.map_or("?".to_owned(), |it| size(it.unsigned_abs())));
+        vec![
+            self.name.to_owned(),
+            self.role.unwrap_or("?").to_owned(),
+            self.revision.map_or("?".to_owned(), |revision| revision.to_string()),
+            self.percent().map(|percent| format!("{used} of {quota} ({percent} %)")).unwrap_or(used),
+            escape::text(self.problem.unwrap_or("ok")),
+        ]
+    }
 }

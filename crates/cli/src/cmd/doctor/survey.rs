@@ -1,6 +1,6 @@
 //! Finds the members of the cluster, and asks each of them about itself.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all};
@@ -14,6 +14,7 @@ use stentor_proto::relaypb::status_response::State;
 use crate::cmd::health::{self, is_on_journal};
 use crate::cmd::{UNIMPLEMENTED, cert};
 use crate::failure::text;
+use crate::moment::unix_ms;
 use crate::session::Session;
 
 /// The collected facts about a cluster.
@@ -191,8 +192,4 @@ fn reason(error: Error) -> String {
         Error::Etcd(EtcdError::PermissionDenied) => "this check needs a user with the role root".to_owned(),
         other => text(&other),
     }
-}
-
-fn unix_ms(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

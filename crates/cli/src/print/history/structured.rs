@@ -1,13 +1,14 @@
 //! Formats history for programs.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
+use bytes::Bytes;
+use serde::Serialize;
 use stentor_client::history::{Difference, RestorePlan, Stamp, Version};
 use stentor_client::{KeyValue, LeaseId, Revision};
 use stentor_proto::mvccpb;
 
-use crate::json::{Json, Object};
-use crate::print::message;
+use super::change_name;
+use crate::json;
+use crate::moment::unix_ms;
 
 /// Converts a pair back to the message of the protocol.
 pub(crate) fn pair_message(kv: &KeyValue) -> mvccpb::KeyValue {
@@ -21,59 +22,101 @@ pub(crate) fn pair_message(kv: &KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-pub(crate) fn versions_json(versions: &[Version], more: bool, oldest: Stamp) -> Object {
-    let versions = Json::List(versions.iter().map(version).collect());
-    Object::default().with("versions", versions).with_some("more", Json::Bool(more)).with("oldest", stamp(oldest))
+#[derive(Serialize)]
+struct VersionsJson {
+    versions: Vec<VersionJson>,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    more: bool,
+    oldest: StampJson,
 }
 
-pub(crate) fn diff_json(from: Stamp, to: Stamp, found: &[Difference]) -> Object {
-    Object::default().with("from", stamp(from)).with("to", stamp(to)).with("differences", differences(found))
+pub(crate) fn versions_json(versions: &[Version], more: bool, oldest: Stamp) -> String {
+    json::line(VersionsJson { versions: versions.iter().map(version).collect(), more, oldest: stamp(oldest) })
+}
+
+#[derive(Serialize)]
+struct DiffJson {
+    from: StampJson,
+    to: StampJson,
+    differences: Vec<DifferenceJson>,
+}
+
+pub(crate) fn diff_json(from: Stamp, to: Stamp, found: &[Difference]) -> impl Serialize {
+    DiffJson { from: stamp(from), to: stamp(to), differences: found.iter().map(difference).collect() }
+}
+
+#[derive(Serialize)]
+struct RestoreJson<D> {
+    #[serde(flatten)]
+    diff: D,
+    skipped: Vec<DifferenceJson>,
+    applied: usize,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    revision: i64,
 }
 
 /// `revision` is that of the last transaction, if the plan was applied completely.
-pub(crate) fn restore_json(plan: &RestorePlan, revision: Option<Revision>) -> Object {
-    diff_json(plan.base(), plan.target(), plan.changes())
-        .with("skipped", differences(plan.skipped()))
-        .with("applied", Json::Uint(plan.applied() as u64))
-        .with_some("revision", Json::Int(revision.map_or(0, Revision::get)))
+pub(crate) fn restore_json(plan: &RestorePlan, revision: Option<Revision>) -> String {
+    json::line(RestoreJson {
+        diff: diff_json(plan.base(), plan.target(), plan.changes()),
+        skipped: plan.skipped().iter().map(difference).collect(),
+        applied: plan.applied(),
+        revision: revision.map_or(0, Revision::get),
+    })
 }
 
-fn differences(differences: &[Difference]) -> Json {
-    let json = |difference: &Difference| {
-        let change = match difference {
-            Difference::Added(_) => "added",
-            Difference::Changed { .. } => "changed",
-            Difference::Removed { .. } => "removed",
-        };
-        Object::default()
-            .with("key", Json::base64(difference.key()))
-            .with("change", Json::str(change))
-            .with_some("before", difference.before().map_or(Json::Null, version))
-            .with_some("after", difference.after().map_or(Json::Null, version))
-            .with_some("deletion", difference.deletion().map_or(Json::Null, version))
-            .into()
-    };
-    Json::List(differences.iter().map(json).collect())
+#[derive(Serialize)]
+struct DifferenceJson {
+    #[serde(serialize_with = "json::base64")]
+    key: Bytes,
+    change: &'static str,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    before: Option<VersionJson>,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    after: Option<VersionJson>,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    deletion: Option<VersionJson>,
 }
 
-fn version(version: &Version) -> Json {
-    Object::default()
-        .with("kv", message::pair(&pair_message(&version.kv)))
-        .with_some("deleted", Json::Bool(version.deleted))
-        .with_some("unix_ms", unix_ms(version.time))
-        .with_some("user", version.user.as_ref().map_or(Json::Null, Json::str))
-        .into()
+fn difference(difference: &Difference) -> DifferenceJson {
+    DifferenceJson {
+        key: difference.key().clone(),
+        change: change_name(difference),
+        before: difference.before().map(version),
+        after: difference.after().map(version),
+        deletion: difference.deletion().map(version),
+    }
 }
 
-fn stamp(stamp: Stamp) -> Json {
-    Object::default()
-        .with("revision", Json::Int(stamp.revision.get()))
-        .with_some("unix_ms", unix_ms(stamp.time))
-        .with_some("unreliable", Json::Bool(!stamp.is_reliable))
-        .into()
+#[derive(PartialEq, Serialize)]
+struct VersionJson {
+    kv: mvccpb::KeyValue,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    deleted: bool,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    unix_ms: u64,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    user: String,
 }
 
-fn unix_ms(time: Option<SystemTime>) -> Json {
-    let millis = time.and_then(|time| u64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok());
-    millis.map_or(Json::Null, Json::Uint)
+fn version(version: &Version) -> VersionJson {
+    VersionJson {
+        kv: pair_message(&version.kv),
+        deleted: version.deleted,
+        unix_ms: version.time.map_or(0, unix_ms),
+        user: version.user.clone().unwrap_or_default(),
+    }
+}
+
+#[derive(Serialize)]
+struct StampJson {
+    revision: i64,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    unix_ms: u64,
+    #[serde(skip_serializing_if = "json::is_empty")]
+    unreliable: bool,
+}
+
+fn stamp(stamp: Stamp) -> StampJson {
+    StampJson { revision: stamp.revision.get(), unix_ms: stamp.time.map_or(0, unix_ms), unreliable: !stamp.is_reliable }
 }

@@ -1,77 +1,12 @@
-//! Formats watchers and streams for programs.
+//! Formats watchers and streams in the `fields` format.
 
-use stentor_proto::introspectionpb::{Stream, Watcher, WatchersResponse};
+use stentor_proto::introspectionpb::WatchersResponse;
 
 use super::super::fields::Fields;
-use super::super::{coverage, message};
 use super::{options, state_name};
-use crate::json::{Json, Object};
-
-pub(super) fn json(r: &WatchersResponse) -> Object {
-    let t = r.totals.unwrap_or_default();
-    let totals = Object::default()
-        .with("streams", Json::Uint(t.streams))
-        .with("synced", Json::Uint(t.synced))
-        .with("unsynced", Json::Uint(t.unsynced))
-        .with("blocked", Json::Uint(t.blocked))
-        .with("matching", Json::Uint(t.matching))
-        .with("slowest_lag_revisions", Json::Uint(t.slowest_lag_revisions))
-        .with("slowest_lag_ms", Json::Uint(t.slowest_lag_ms))
-        .with("held_bytes", Json::Uint(t.held_bytes))
-        .with("compact_revision", Json::Int(t.compact_revision));
-    let watchers = r.watchers.iter().map(watcher_json).collect();
-    message::answer(r.header.as_ref())
-        .with("now_unix_ms", Json::Uint(r.now_unix_ms))
-        .with("totals", totals.into())
-        .with("watchers", Json::List(watchers))
-        .with("streams", Json::List(r.streams.iter().map(stream_json).collect()))
-        .with_some("coverage", coverage::json(r.coverage.as_ref()))
-}
-
-fn watcher_json(w: &Watcher) -> Json {
-    Object::default()
-        .with_some("member_id", Json::Uint(w.member_id))
-        .with("stream_id", Json::Uint(w.stream_id))
-        .with("watch_id", Json::Int(w.watch_id))
-        .with("key", Json::base64(&w.key))
-        .with_some("range_end", Json::base64(&w.range_end))
-        .with("state", Json::str(state_name(w.state())))
-        .with("next_revision", Json::Int(w.next_revision))
-        .with("lag_revisions", Json::Uint(w.lag_revisions))
-        .with("lag_ms", Json::Uint(w.lag_ms))
-        .with("behind_since_unix_ms", Json::Uint(w.behind_since_unix_ms))
-        .with("events", Json::Uint(w.events))
-        .with("bytes", Json::Uint(w.bytes))
-        .with_some("prev_kv", Json::Bool(w.prev_kv))
-        .with_some("progress_notify", Json::Bool(w.progress_notify))
-        .with_some("fragment", Json::Bool(w.fragment))
-        .into()
-}
-
-fn stream_json(s: &Stream) -> Json {
-    Object::default()
-        .with_some("member_id", Json::Uint(s.member_id))
-        .with("id", Json::Uint(s.id))
-        .with("peer", Json::str(&s.peer))
-        .with("user_agent", Json::str(&s.user_agent))
-        .with("opened_unix_ms", Json::Uint(s.opened_unix_ms))
-        .with("watchers", Json::Uint(s.watchers))
-        .with("synced", Json::Uint(s.synced))
-        .with("unsynced", Json::Uint(s.unsynced))
-        .with("blocked", Json::Uint(s.blocked))
-        .with("next_revision", Json::Int(s.next_revision))
-        .with("lag_revisions", Json::Uint(s.lag_revisions))
-        .with("lag_ms", Json::Uint(s.lag_ms))
-        .with("behind_since_unix_ms", Json::Uint(s.behind_since_unix_ms))
-        .with("events", Json::Uint(s.events))
-        .with("bytes", Json::Uint(s.bytes))
-        .with("held_bytes", Json::Uint(s.held_bytes))
-        .with_some("matching", Json::Uint(s.matching))
-        .into()
-}
 
 pub(super) fn fields(r: &WatchersResponse, f: &mut Fields) {
-    f.header(r.header.as_ref());
+    f.header(r.header);
     let t = r.totals.unwrap_or_default();
     f.field("Streams", t.streams);
     f.field("Synced", t.synced);
