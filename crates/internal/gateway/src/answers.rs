@@ -77,7 +77,7 @@ impl Answers {
     ///
     /// # Errors
     /// Returns the status of a failed call.
-    pub(crate) async fn convert(&mut self, writer: &mut PieceWriter<'_>, json: &mut Vec<u8>) -> Result<bool, Status> {
+    pub(crate) async fn convert(&mut self, writer: &mut PieceWriter, json: &mut Vec<u8>) -> Result<bool, Status> {
         let enough = json.len() + PIECE_BYTES;
         loop {
             let used = writer.push(&self.received, json).map_err(|_| malformed())?;

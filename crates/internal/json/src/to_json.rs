@@ -16,7 +16,7 @@ pub enum Style {
 }
 
 impl Style {
-    fn comma(self) -> &'statictatic [u8] {
+    fn comma(self) -> &'static [u8] {
         match self {
             Style::Spaced => b", ",
             Style::Compact => b",",
