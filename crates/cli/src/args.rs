@@ -7,13 +7,13 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::cmd::{
-    alarm, auth, cert, check, completion, defrag, del, diff, doctor, elect, endpoint, get, history, lease, lock, log,
-    make_mirror, member, move_leader, put, relay, restore_keys, role, search, snapshot, top, txn, user, watch,
-    watchers,
+    alarm, auth, cert, check, compaction, completion, defrag, del, diff, doctor, elect, endpoint, get, history, lease,
+    lock, log, ls, make_mirror, member, move_leader, put, relay, restore_keys, role, search, snapshot, top, txn, undo,
+    user, watch, watchers,
 };
-use crate::cmd::{compaction, ls, undo, version};
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::flags::like_go;
+use crate::print::show;
 use crate::session::Globals;
 use crate::{go, guesses};
 
@@ -63,28 +63,42 @@ pub(crate) enum Command {
     Search(search::Args),
     Top(top::Args),
     Watchers(watchers::Args),
-    Relay(relay::Args),
+    #[command(subcommand)]
+    Relay(relay::Command),
     #[command(alias = "compact")]
     Compaction(compaction::Args),
-    Lease(lease::Args),
+    #[command(subcommand)]
+    Lease(lease::Command),
     Lock(lock::Args),
     Elect(elect::Args),
     Status(doctor::status::Args),
     Endpoint(endpoint::Args),
     Doctor(doctor::Args),
-    Member(member::Args),
+    #[command(subcommand)]
+    Member(member::Command),
     MoveLeader(move_leader::Args),
-    Snapshot(snapshot::Args),
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
     MakeMirror(make_mirror::Args),
-    Log(log::Args),
+    #[command(subcommand)]
+    Log(log::Command),
     Defrag(defrag::Args),
-    Alarm(alarm::Args),
-    Auth(auth::Args),
-    User(user::Args),
-    Role(role::Args),
+    #[command(subcommand)]
+    Alarm(alarm::Command),
+    #[command(subcommand)]
+    Auth(auth::Command),
+    #[command(subcommand)]
+    User(user::Command),
+    #[command(subcommand)]
+    Role(role::Command),
     Cert(cert::Args),
-    Check(check::Args),
-    Version(version::Args),
+    #[command(subcommand)]
+    Check(check::Command),
+    /// Print the version
+    Version {
+        #[arg(hide = true)]
+        ignored: Vec<String>,
+    },
     /// Show the global flags
     #[command(hide = true)]
     Options,
@@ -102,15 +116,20 @@ impl Command {
     }
 }
 
+/// Prints the version, and that of the supported etcd API.
+pub(crate) fn show_version() -> Result<()> {
+    show(format!("stentorctl version: {}\nAPI version: 3.7\n", env!("CARGO_PKG_VERSION")))
+}
+
 /// Prints the help of the global flags.
 pub(crate) fn show_options() -> Result<()> {
-    let flags = <Globals as clap::Args>::augment_args(clap::Command::new("stentorctl"));
-    crate::print::show(flags.disable_help_flag(true).help_template("{all-args}").render_help().to_string())
+    let flags = like_go(<Globals as clap::Args>::augment_args(clap::Command::new("stentorctl")));
+    show(flags.disable_help_flag(true).help_template("{all-args}").render_help().to_string())
 }
 
 /// Returns the definition of the program and all of its commands.
 pub(crate) fn command() -> clap::Command {
-    like_go(Args::command())
+    like_go(Args::command().mut_args(|flag| flag.global(true)))
 }
 
 /// Parses the command line. Prints help if requested, and then returns `None`.
@@ -175,8 +194,7 @@ fn are_flags(commands: &[&clap::Command], args: &[OsString]) -> bool {
     while let Some(arg) = args.next() {
         let (flag, has_value) = match (arg.strip_prefix("--"), arg.strip_prefix('-')) {
             (Some(long), _) => {
-                let (name, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
-                (flags.iter().find(|flag| flag.get_long() == Some(name)), value.is_some())
+                (flags.iter().find(|flag| flag.get_long() == long.split('=').next()), long.contains('='))
             }
             (None, Some(short)) => {
                 let first = short.chars().next();
@@ -197,22 +215,19 @@ fn are_flags(commands: &[&clap::Command], args: &[OsString]) -> bool {
 pub(crate) fn help_or_failure(error: &clap::Error, place: &Place) -> Result<()> {
     use ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion, MissingSubcommand};
     if error.kind() == MissingSubcommand {
-        return crate::print::show(command().render_help().to_string());
+        return show(command().render_help().to_string());
     }
     if matches!(error.kind(), DisplayHelp | DisplayHelpOnMissingArgumentOrSubcommand | DisplayVersion) {
-        return crate::print::show(error.render().to_string());
+        return show(error.render().to_string());
     }
-    Err(Failure::new(Exit::Error, explain(error, place)))
+    Err(Failure::error(explain(error, place)))
 }
 
 /// Minimum similarity for a suggestion, from 0 to 1. A single extra, missing or swapped letter is above it.
 const MIN_SIMILARITY: f64 = 0.85;
 
 fn explain(error: &clap::Error, place: &Place) -> String {
-    let context = |kind| match error.get(kind) {
-        Some(ContextValue::String(text)) => text.clone(),
-        _ => String::new(),
-    };
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let similar = |name: &str, kind| {
         let meant = match error.get(kind) {
             Some(ContextValue::String(one)) => Some(one),
@@ -225,15 +240,12 @@ fn explain(error: &clap::Error, place: &Place) -> String {
             meant.filter(|meant| strsim::jaro(name.trim_matches('-'), meant.trim_matches('-')) > MIN_SIMILARITY);
         meant.map_or_else(String::new, |meant| format!("; did you mean {meant}?"))
     };
-    let usage = || match error.get(ContextKind::Usage) {
-        Some(ContextValue::StyledStr(usage)) => format!("\n{usage}"),
-        _ => String::new(),
-    };
+    let usage = error.get(ContextKind::Usage).map(|usage| format!("\n{usage}")).unwrap_or_default();
     match error.kind() {
         ErrorKind::UnknownArgument => {
             let flag = context(ContextKind::InvalidArg);
             if !flag.starts_with('-') {
-                return format!("unexpected argument {}{}", go::quote(flag.as_bytes()), usage());
+                return format!("unexpected argument {}{usage}", go::quote(flag));
             }
             let meant = guesses::flag(&flag, &|name| place.flags.iter().any(|flag| flag == name));
             let meant = meant.map(|meant| format!("; did you mean {meant}?"));
@@ -241,11 +253,11 @@ fn explain(error: &clap::Error, place: &Place) -> String {
             match flag.strip_prefix('-').filter(|f| !f.starts_with('-')) {
                 Some(cluster) => {
                     let first: String = cluster.chars().take(1).collect();
-                    format!("unknown shorthand flag: '{first}' in {flag}{}{}", meant.unwrap_or_default(), usage())
+                    format!("unknown shorthand flag: '{first}' in {flag}{}{usage}", meant.unwrap_or_default())
                 }
                 None => {
                     let meant = meant.unwrap_or_else(|| similar(&flag, ContextKind::SuggestedArg));
-                    format!("unknown flag: {flag}{meant}{}", usage())
+                    format!("unknown flag: {flag}{meant}{usage}")
                 }
             }
         }
@@ -259,9 +271,9 @@ fn explain(error: &clap::Error, place: &Place) -> String {
         ErrorKind::ValueValidation => {
             let flag = context(ContextKind::InvalidArg);
             let flag = flag.split([' ', '[', '=']).next().unwrap_or_default();
-            let value = go::quote(context(ContextKind::InvalidValue).as_bytes());
+            let value = go::quote(context(ContextKind::InvalidValue));
             let cause = std::error::Error::source(error).map(ToString::to_string).unwrap_or_default();
-            format!("invalid argument {value} for \"{flag}\" flag: {cause}{}", usage())
+            format!("invalid argument {value} for \"{flag}\" flag: {cause}{usage}")
         }
         _ => error.render().to_string().trim_start_matches("error: ").trim_end().to_owned(),
     }
@@ -270,6 +282,7 @@ fn explain(error: &clap::Error, place: &Place) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Exit;
 
     fn read(line: &str) -> Result<Option<Args>> {
         parse(line.split_whitespace().map(OsString::from))

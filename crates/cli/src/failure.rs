@@ -49,11 +49,19 @@ pub(crate) struct Failure {
     pub(crate) message: Option<String>,
 }
 
-pub(crate) type Result<T> = std::result::Result<T, Failure>;
+pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl fmt::Display) -> Failure {
         Failure { exit, message: Some(with_flags(message.to_string())) }
+    }
+
+    pub(crate) fn error(message: impl fmt::Display) -> Failure {
+        Failure::new(Exit::Error, message)
+    }
+
+    pub(crate) fn unsupported(message: impl fmt::Display) -> Failure {
+        Failure::new(Exit::BadFeature, message)
     }
 
     pub(crate) fn args(message: impl fmt::Display) -> Failure {
@@ -89,12 +97,12 @@ impl From<Error> for Failure {
 impl From<stentor_client::Error> for Failure {
     fn from(error: stentor_client::Error) -> Failure {
         match error.server_message() {
-            None if error.kind() == ErrorKind::Unsupported => Failure::new(Exit::BadFeature, error),
-            None => Failure::new(Exit::Error, error),
+            None if error.kind() == ErrorKind::Unsupported => Failure::unsupported(error),
+            None => Failure::error(error),
             Some(message) => match EtcdError::from_text(message) {
                 Some(known) => Error::Etcd(known).into(),
                 // Show only the server's message, like etcdctl.
-                None => Failure::new(Exit::Error, message),
+                None => Failure::error(message),
             },
         }
     }

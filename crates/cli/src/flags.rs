@@ -1,29 +1,33 @@
 //! Flags with the conventions of Go's flag libraries, which etcdctl uses.
 
-use clap::ArgAction;
+use clap::{Arg, ArgAction};
 
 use crate::go;
 
 /// Adapts flags to Go's conventions: booleans accept `=true` and `=false`, values may start with a dash, and the last
 /// value of a repeated flag wins.
+///
+/// A boolean that isn't false by default is declared as a flag with the value name `BOOL`.
 pub(crate) fn like_go(command: clap::Command) -> clap::Command {
-    command
-        .args_override_self(true)
-        .mut_args(|arg| match arg.get_action() {
-            ArgAction::SetTrue => arg
-                .action(ArgAction::Set)
-                .num_args(0..=1)
-                .require_equals(true)
-                .default_missing_value("true")
-                .default_value("false")
-                .hide_default_value(true)
-                .hide_possible_values(true)
-                .value_parser(go::parse_bool)
-                .value_name("BOOL"),
-            ArgAction::Set if !arg.is_positional() => arg.allow_hyphen_values(true),
-            _ => arg,
-        })
-        .mut_subcommands(like_go)
+    command.args_override_self(true).mut_args(flag_like_go).mut_subcommands(like_go)
+}
+
+fn flag_like_go(mut flag: Arg) -> Arg {
+    flag = match flag.get_action() {
+        ArgAction::SetTrue => flag
+            .action(ArgAction::Set)
+            .default_value("false")
+            .hide_default_value(true)
+            .hide_possible_values(true)
+            .value_parser(go::parse_bool)
+            .value_name("BOOL"),
+        ArgAction::Set if !flag.is_positional() => flag.allow_hyphen_values(true),
+        _ => flag,
+    };
+    if flag.get_value_names().is_some_and(|names| names == ["BOOL"]) {
+        flag = flag.num_args(0..=1).require_equals(true).default_missing_value("true");
+    }
+    if flag.get_default_values() == [""] { flag.hide_default_value(true) } else { flag }
 }
 
 /// Parses the value of a signed integer flag.

@@ -8,29 +8,25 @@ use stentor_proto::ParseDurationError;
 /// Parses an integer in the given base, with Go's error messages. In base 0, the prefix (0x, 0o, 0b or 0) determines
 /// the base.
 pub(crate) fn parse_int(text: &str, base: u32) -> Result<i64, String> {
-    let syntax = || format!("strconv.ParseInt: parsing {}: invalid syntax", quote(text.as_bytes()));
-    let (negative, digits) = match text.as_bytes().first() {
-        Some(b'-') => (true, &text[1..]),
-        Some(b'+') => (false, &text[1..]),
-        _ => (false, text),
-    };
-    let (base, digits) = if base == 0 { prefix_base(digits) } else { (base, digits) };
-    if digits.is_empty() || !digits.chars().all(|c| c.is_digit(base)) {
-        return Err(syntax());
-    }
-    let range = || format!("strconv.ParseInt: parsing {}: value out of range", quote(text.as_bytes()));
-    let value = i128::from_str_radix(digits, base).map_err(|_| range())?;
-    i64::try_from(if negative { -value } else { value }).map_err(|_| range())
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    integer(sign, text.strip_prefix(['-', '+']).unwrap_or(text), base).map_err(|why| parse_error("ParseInt", text, why))
 }
 
 /// Parses an unsigned integer like [`parse_int`].
 pub(crate) fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
-    let error = |what| format!("strconv.ParseUint: parsing {}: {what}", quote(text.as_bytes()));
-    let (base, digits) = if base == 0 { prefix_base(text) } else { (base, text) };
+    integer(1, text, base).map_err(|why| parse_error("ParseUint", text, why))
+}
+
+fn integer<T: TryFrom<i128>>(sign: i128, digits: &str, base: u32) -> Result<T, &'static str> {
+    let (base, digits) = if base == 0 { prefix_base(digits) } else { (base, digits) };
     if digits.is_empty() || !digits.chars().all(|c| c.is_digit(base)) {
-        return Err(error("invalid syntax"));
+        return Err("invalid syntax");
     }
-    u64::from_str_radix(digits, base).map_err(|_| error("value out of range"))
+    i128::from_str_radix(digits, base).ok().and_then(|value| T::try_from(sign * value).ok()).ok_or("value out of range")
+}
+
+fn parse_error(function: &str, text: &str, why: &str) -> String {
+    format!("strconv.{function}: parsing {}: {why}", quote(text))
 }
 
 fn prefix_base(digits: &str) -> (u32, &str) {
@@ -49,17 +45,17 @@ pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(format!("strconv.ParseBool: parsing {}: invalid syntax", quote(text.as_bytes()))),
+        _ => Err(parse_error("ParseBool", text, "invalid syntax")),
     }
 }
 
 /// Parses a duration such as `1.5s`, `100ms` or `1m30s`, with Go's error messages. Refuses negative durations.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let quoted = || quote(text.as_bytes());
+    let quoted = || quote(text);
     stentor_proto::parse_duration(text).map_err(|error| match error {
         ParseDurationError::MissingUnit => format!("time: missing unit in duration {}", quoted()),
         ParseDurationError::UnknownUnit(unit) => {
-            format!("time: unknown unit {} in duration {}", quote(unit.as_bytes()), quoted())
+            format!("time: unknown unit {} in duration {}", quote(unit), quoted())
         }
         _ => format!("time: invalid duration {}", quoted()),
     })
@@ -67,32 +63,14 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Formats a duration in the largest suitable unit, with as many decimals as needed.
 pub(crate) fn duration(value: Duration) -> String {
-    let nanos = value.as_nanos();
-    let (unit, scale): (&str, u128) = match nanos {
-        0 => return "0s".to_owned(),
-        1..1_000 => ("ns", 1),
-        1_000..1_000_000 => ("µs", 1_000),
-        1_000_000..1_000_000_000 => ("ms", 1_000_000),
-        _ => ("s", 1_000_000_000),
-    };
-    let mut out = String::new();
-    let mut whole = nanos / scale;
-    if unit == "s" && whole >= 60 {
-        let minutes = whole / 60;
-        if minutes >= 60 {
-            let _ = write!(out, "{}h", minutes / 60);
-        }
-        let _ = write!(out, "{}m", minutes % 60);
-        whole %= 60;
+    // With at most eleven digits, this is printed exactly.
+    let seconds = (value.as_nanos() % 60_000_000_000) as f64 / 1e9;
+    match value.as_secs() / 60 {
+        _ if value.is_zero() => "0s".to_owned(),
+        0 => format!("{value:?}"),
+        minutes @ ..60 => format!("{minutes}m{seconds}s"),
+        minutes => format!("{}h{}m{seconds}s", minutes / 60, minutes % 60),
     }
-    let _ = write!(out, "{whole}");
-    let fraction = nanos % scale;
-    if fraction > 0 {
-        let width = scale.ilog10() as usize;
-        let digits = format!("{fraction:0width$}");
-        let _ = write!(out, ".{}", digits.trim_end_matches('0'));
-    }
-    out + unit
 }
 
 /// Formats a number of bytes like etcdctl, such as `20 kB` or `2.1 GB`.
@@ -108,7 +86,8 @@ pub(crate) fn bytes(count: u64) -> String {
 }
 
 /// Quotes a string like Go. Escapes unprintable characters and invalid UTF-8.
-pub(crate) fn quote(bytes: &[u8]) -> String {
+pub(crate) fn quote(text: impl AsRef<[u8]>) -> String {
+    let bytes = text.as_ref();
     let mut out = String::with_capacity(bytes.len() + 2);
     out.push('"');
     for chunk in bytes.utf8_chunks() {
@@ -121,29 +100,30 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
     out
 }
 
+/// Characters that have their own escape sequence, with what follows its backslash.
+const ESCAPES: [(char, char); 9] = [
+    ('"', '"'),
+    ('\\', '\\'),
+    ('\u{7}', 'a'),
+    ('\u{8}', 'b'),
+    ('\u{c}', 'f'),
+    ('\n', 'n'),
+    ('\r', 'r'),
+    ('\t', 't'),
+    ('\u{b}', 'v'),
+];
+
 /// Appends a character as it is written in a Go string.
 pub(crate) fn quote_char(c: char, out: &mut String) {
-    match c {
-        '"' => out.push_str("\\\""),
-        '\\' => out.push_str("\\\\"),
-        '\u{7}' => out.push_str("\\a"),
-        '\u{8}' => out.push_str("\\b"),
-        '\u{c}' => out.push_str("\\f"),
-        '\n' => out.push_str("\\n"),
-        '\r' => out.push_str("\\r"),
-        '\t' => out.push_str("\\t"),
-        '\u{b}' => out.push_str("\\v"),
-        c if is_printable(c) => out.push(c),
-        c if (c as u32) < 0x80 => {
-            let _ = write!(out, "\\x{:02x}", c as u32);
-        }
-        c if (c as u32) < 0x1_0000 => {
-            let _ = write!(out, "\\u{:04x}", c as u32);
-        }
-        c => {
-            let _ = write!(out, "\\U{:08x}", c as u32);
-        }
+    if let Some((_, name)) = ESCAPES.iter().find(|(plain, _)| *plain == c) {
+        return out.extend(['\\', *name]);
     }
+    let _ = match c as u32 {
+        _ if is_printable(c) => out.write_char(c),
+        code @ ..0x80 => write!(out, "\\x{code:02x}"),
+        code @ 0x80..0x1_0000 => write!(out, "\\u{code:04x}"),
+        code => write!(out, "\\U{code:08x}"),
+    };
 }
 
 fn is_printable(c: char) -> bool {
@@ -173,35 +153,24 @@ pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
 
 /// Decodes the escape sequence after a backslash.
 fn unescape<'a>(rest: &'a str, out: &mut Vec<u8>) -> Option<&'a str> {
-    let simple = match rest.as_bytes().first()? {
-        b'a' => 7,
-        b'b' => 8,
-        b'f' => 12,
-        b'n' => b'\n',
-        b'r' => b'\r',
-        b't' => b'\t',
-        b'v' => 11,
-        b'\\' => b'\\',
-        b'"' => b'"',
-        b'x' => return byte_escape(rest.get(1..)?, 2, 16, out),
-        b'0'..=b'7' => return byte_escape(rest, 3, 8, out),
-        b'u' => return char_escape(rest.get(1..)?, 4, out),
-        b'U' => return char_escape(rest.get(1..)?, 8, out),
-        _ => return None,
+    let name = rest.chars().next()?;
+    let (digits, base) = match name {
+        '0'..='7' => (0..3, 8),
+        'x' => (1..3, 16),
+        'u' => (1..5, 16),
+        'U' => (1..9, 16),
+        _ => {
+            let (plain, _) = ESCAPES.iter().find(|(_, known)| *known == name)?;
+            out.push(*plain as u8);
+            return rest.get(1..);
+        }
     };
-    out.push(simple);
-    rest.get(1..)
-}
-
-fn byte_escape<'a>(rest: &'a str, digits: usize, base: u32, out: &mut Vec<u8>) -> Option<&'a str> {
-    out.push(u8::from_str_radix(rest.get(..digits)?, base).ok()?);
-    rest.get(digits..)
-}
-
-fn char_escape<'a>(rest: &'a str, digits: usize, out: &mut Vec<u8>) -> Option<&'a str> {
-    let c = char::from_u32(u32::from_str_radix(rest.get(..digits)?, 16).ok()?)?;
-    out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
-    rest.get(digits..)
+    let code = u32::from_str_radix(rest.get(digits.clone())?, base).ok()?;
+    match name {
+        'u' | 'U' => out.extend(char::from_u32(code)?.to_string().bytes()),
+        _ => out.push(code.try_into().ok()?),
+    }
+    rest.get(digits.end..)
 }
 
 #[cfg(test)]

@@ -17,6 +17,9 @@ pub(crate) fn line(value: impl Serialize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use stentor_proto::etcdserverpb::response_op::Response;
+    use stentor_proto::etcdserverpb::{PutResponse, ResponseOp};
+    use stentor_proto::mvccpb::KeyValue;
 
     use super::*;
 

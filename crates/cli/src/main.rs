@@ -50,6 +50,7 @@ mod table;
 mod tls;
 mod value_diff;
 
+use args::Command;
 use failure::{Failure, Result};
 use session::Session;
 
@@ -72,10 +73,10 @@ fn start() -> Result<()> {
     let Some(mut args) = args::parse(std::env::args_os())? else { return Ok(()) };
     // These commands contact no server, so they must work with invalid settings.
     match args.command {
-        args::Command::Version(_) => return cmd::version::run(),
-        args::Command::Completion(completion) => return completion.run(),
-        args::Command::Options => return args::show_options(),
-        args::Command::Cert(_) if args.globals.cert_dir.is_some() => {
+        Command::Version { .. } => return args::show_version(),
+        Command::Completion(completion) => return completion.run(),
+        Command::Options => return args::show_options(),
+        Command::Cert(_) if args.globals.cert_dir.is_some() => {
             return Err(Failure::args("--cert-dir is for connections: name the directory of the CA with --dir"));
         }
         _ => {}

@@ -82,9 +82,9 @@ pub(crate) fn local(time: SystemTime) -> Option<String> {
     Some(ZonedDateTime::try_from(time).ok()?.strftime("%Y-%m-%dT%H:%M:%S%.3f").to_string())
 }
 
-/// Formats the day of a time in the local time zone. Returns `None` if it is out of range.
-pub(crate) fn date(time: SystemTime) -> Option<String> {
-    Some(ZonedDateTime::try_from(time).ok()?.date().to_string())
+/// Formats the day of a time in the local time zone. Returns an empty string if it is out of range.
+pub(crate) fn date(time: SystemTime) -> String {
+    ZonedDateTime::try_from(time).map(|time| time.date().to_string()).unwrap_or_default()
 }
 
 /// Returns the milliseconds since 1970, or 0 for an earlier time.

@@ -1,89 +1,91 @@
 //! Connection settings from global flags and environment variables.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use stentor_client::ClientBuilder;
 use stentor_client::monitoring::ClientEvent;
-use stentor_client::raw::{Client, Error};
+use stentor_client::raw::{self, Client, Error, Unary};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use stentor_proto::{ParseDurationError, parse_duration, parse_size};
 use tokio::time::Instant;
 
 use crate::cmd::cert;
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::print::{Format, Printer};
 use crate::tls::Settings;
 use crate::{escape, go};
 
 /// Global flags as given on the command line.
+// `args::command` makes each of them valid for every command.
 #[derive(Debug, Default, clap::Args)]
 #[command(next_help_heading = "Global flags")]
 pub(crate) struct Globals {
     /// Comma-separated addresses of the servers [default: 127.0.0.1:2379]
-    #[arg(long, global = true, value_delimiter = ',', action = clap::ArgAction::Append, value_name = "HOST:PORT")]
+    #[arg(long, value_delimiter = ',', action = clap::ArgAction::Append, value_name = "HOST:PORT")]
     pub(crate) endpoints: Option<Vec<String>>,
     /// Output format: simple, json, fields, table or protobuf [default: simple]
-    #[arg(short, long, global = true, value_name = "FORMAT")]
+    #[arg(short, long, value_name = "FORMAT")]
     pub(crate) write_out: Option<String>,
     /// Print keys and values as escaped bytes, and ids in hexadecimal
-    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL")]
     hex: Option<String>,
     /// Timeout for each connection attempt; 0 for none [default: 2s]
-    #[arg(long, global = true, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION")]
     dial_timeout: Option<String>,
     /// Timeout for requests, excluding the connection [default: 5s, but none for work that grows with the store]
-    #[arg(long, global = true, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION")]
     command_timeout: Option<String>,
     /// Interval between pings to the server; at least 10s [default: 10s]
-    #[arg(long, global = true, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION")]
     keepalive_time: Option<String>,
     /// Timeout for the response to a ping [default: 6s]
-    #[arg(long, global = true, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION")]
     keepalive_timeout: Option<String>,
     /// User, as NAME or NAME:PASSWORD
-    #[arg(long, global = true, value_name = "NAME[:PASSWORD]")]
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
     pub(crate) user: Option<String>,
     /// Password of the user
-    #[arg(long, global = true, value_name = "PASSWORD")]
+    #[arg(long, value_name = "PASSWORD")]
     password: Option<String>,
     /// Signed token to use instead of a user and a password
-    #[arg(long, global = true, value_name = "TOKEN")]
+    #[arg(long, value_name = "TOKEN")]
     auth_jwt_token: Option<String>,
     /// Maximum size of a request, such as 4MiB; not for watches, locks and mirrors [default: no limit]
-    #[arg(long, global = true, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE")]
     max_request_bytes: Option<String>,
     /// Maximum size of a response; not for streams, locks and mirrors [default: no limit]
-    #[arg(long, global = true, value_name = "SIZE")]
+    #[arg(long, value_name = "SIZE")]
     max_recv_bytes: Option<String>,
     /// Print the effective settings to standard error
-    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL")]
     debug: Option<String>,
     /// Use unencrypted connections for endpoints without a scheme, unless other flags request TLS [default: true]
-    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL")]
     insecure_transport: Option<String>,
     /// Don't verify server certificates; for tests only
-    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL")]
     insecure_skip_tls_verify: Option<String>,
     /// Accepted without effect, since discovery is not supported
-    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL")]
     insecure_discovery: Option<String>,
     /// Directory with ca.crt, tls.crt and tls.key, as the command cert writes it; sets --cacert, --cert and --key
-    #[arg(long, global = true, value_name = "DIR")]
+    #[arg(long, value_name = "DIR")]
     pub(crate) cert_dir: Option<String>,
     /// Verify certificates of TLS-enabled servers using this CA bundle instead of the system's
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     cacert: Option<String>,
     /// Client certificate; requires --key
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     cert: Option<String>,
     /// Private key of the client certificate
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     key: Option<String>,
     /// Not supported yet
-    #[arg(short = 'd', long, global = true, value_name = "DOMAIN")]
+    #[arg(short = 'd', long, value_name = "DOMAIN")]
     discovery_srv: Option<String>,
     /// Not supported yet
-    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     discovery_srv_name: Option<String>,
 }
 
@@ -116,7 +118,7 @@ pub(crate) struct Session {
     /// See [`Session::patient`].
     is_patient: bool,
     /// Flags that a suggested command needs to reach the same cluster.
-    pub(crate) connection_flags: Vec<String>,
+    connection_flags: Vec<String>,
     dial_timeout: Duration,
     keepalive: (Duration, Duration),
     credentials: Option<(String, String)>,
@@ -129,21 +131,33 @@ pub(crate) struct Session {
 /// Timeout of pings that gRPC for Go uses instead of zero.
 const DEFAULT_PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Resolves a setting from the flag, the environment or the default, in this order. Empty variables count as unset.
-fn resolve(flag: Option<&String>, name: &str, env: &impl Fn(&str) -> Option<String>, default: &str) -> String {
-    let from_env = || env(&variable(name)).filter(|v| !v.is_empty());
-    flag.cloned().or_else(from_env).unwrap_or_else(|| default.to_owned())
+/// The value of a global flag, from whichever source.
+struct Setting {
+    name: &'static str,
+    text: String,
 }
 
-fn variable(flag: &str) -> String {
-    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
-}
+impl Setting {
+    fn parse<T, E: Display>(&self, parse: fn(&str) -> Result<T, E>) -> Result<T> {
+        let Setting { name, text } = self;
+        let quoted = go::quote(text);
+        parse(text).map_err(|cause| Failure::error(format!("invalid argument {quoted} for \"--{name}\" flag: {cause}")))
+    }
 
-fn invalid(name: &str, value: &str, cause: &str) -> Failure {
-    Failure::new(
-        Exit::Error,
-        format!("invalid argument {} for \"--{name}\" flag: {cause}", go::quote(value.as_bytes())),
-    )
+    fn boolean(&self) -> Result<bool> {
+        self.parse(go::parse_bool)
+    }
+
+    /// Parses a duration. As in etcdctl, a negative one means the same as zero.
+    fn time_limit(&self) -> Result<Duration> {
+        let is_negative = parse_duration(&self.text) == Err(ParseDurationError::Negative);
+        if is_negative { Ok(Duration::ZERO) } else { self.parse(go::parse_duration) }
+    }
+
+    /// Parses a number of bytes, of which zero means no limit.
+    fn size_limit(&self) -> Result<usize> {
+        Ok(usize::try_from(self.parse(parse_size)?).ok().filter(|bytes| *bytes > 0).unwrap_or(usize::MAX))
+    }
 }
 
 impl Session {
@@ -153,75 +167,68 @@ impl Session {
         env: impl Fn(&str) -> Option<String>,
         ask: impl FnOnce(&str) -> Result<String>,
     ) -> Result<Session> {
-        let text = |flag: &Option<String>, name: &str, default: &str| resolve(flag.as_ref(), name, &env, default);
-        let time = |flag: &Option<String>, name: &str, default: &str| {
-            let value = text(flag, name, default);
-            go::parse_duration(&value).map_err(|cause| invalid(name, &value, &cause))
-        };
-        let truth = |flag: &Option<String>, name: &str, default: &str| {
-            let value = text(flag, name, default);
-            go::parse_bool(&value).map_err(|cause| invalid(name, &value, &cause))
-        };
-        // As in etcdctl, a negative time means the same as zero.
-        let limit = |flag: &Option<String>, name: &str, default: &str| {
-            let is_negative = parse_duration(&text(flag, name, default)) == Err(ParseDurationError::Negative);
-            if is_negative { Ok(Duration::ZERO) } else { time(flag, name, default) }
-        };
-        let size = |flag: &Option<String>, name: &str| {
-            let value = text(flag, name, "0");
-            let bytes = parse_size(&value).map_err(|cause| invalid(name, &value, &cause.to_string()))?;
-            Ok::<_, Failure>(usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(usize::MAX))
+        // A flag overrides its variable. Empty variables count as unset.
+        let setting = |flag: &Option<String>, name: &'static str, default: &str| {
+            let variable = env(&format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_")));
+            let text = flag.clone().or(variable.filter(|text| !text.is_empty())).unwrap_or(default.to_owned());
+            Setting { name, text }
         };
         // Any flag overrides any variable. Among flags or variables, a single file overrides the directory.
-        let cert_dir = text(&flags.cert_dir, "cert-dir", "");
-        let tls_file = |flag: &Option<String>, name: &str, file: &str| {
+        let cert_dir = setting(&flags.cert_dir, "cert-dir", "").text;
+        let tls_file = |flag: &Option<String>, name, file: &str| {
             let in_dir = if cert_dir.is_empty() { String::new() } else { format!("{cert_dir}/{file}") };
             let by_flag = (flags.cert_dir.is_some() && !cert_dir.is_empty()).then(|| in_dir.clone());
-            text(&flag.clone().or(by_flag), name, &in_dir)
+            setting(&flag.clone().or(by_flag), name, &in_dir).text
         };
-        let token = Some(text(&flags.auth_jwt_token, "auth-jwt-token", "")).filter(|token| !token.is_empty());
-        let user = if token.is_some() { String::new() } else { text(&flags.user, "user", "") };
-        refuse_discovery(flags, &text, &truth)?;
-        let from_env = || env(&variable("endpoints")).filter(|v| !v.is_empty());
+        let token = Some(setting(&flags.auth_jwt_token, "auth-jwt-token", "").text).filter(|token| !token.is_empty());
+        let user = if token.is_some() { String::new() } else { setting(&flags.user, "user", "").text };
+        // Ignoring these would contact the wrong servers.
+        for (flag, name) in [(&flags.discovery_srv, "discovery-srv"), (&flags.discovery_srv_name, "discovery-srv-name")]
+        {
+            if !setting(flag, name, "").text.is_empty() {
+                return Err(Failure::unsupported(format!("--{name} is not supported yet: use --endpoints instead")));
+            }
+        }
+        setting(&flags.insecure_discovery, "insecure-discovery", "true").boolean()?;
         let endpoints = match &flags.endpoints {
             Some(given) => given.iter().filter(|e| !e.is_empty()).cloned().collect(),
-            None => from_env()
-                .map_or_else(|| vec!["127.0.0.1:2379".to_owned()], |all| all.split(',').map(str::to_owned).collect()),
+            None => setting(&None, "endpoints", "127.0.0.1:2379").text.split(',').map(str::to_owned).collect(),
         };
         let session = Session {
             endpoints,
             printer: Printer {
-                format: Format::parse(&text(&flags.write_out, "write-out", "simple"))?,
-                hex: truth(&flags.hex, "hex", "false")?,
+                format: Format::parse(&setting(&flags.write_out, "write-out", "simple").text)?,
+                hex: setting(&flags.hex, "hex", "false").boolean()?,
             },
-            command_timeout: time(&flags.command_timeout, "command-timeout", "5s")?,
-            is_timeout_given: !text(&flags.command_timeout, "command-timeout", "").is_empty(),
+            command_timeout: setting(&flags.command_timeout, "command-timeout", "5s").parse(go::parse_duration)?,
+            is_timeout_given: !setting(&flags.command_timeout, "command-timeout", "").text.is_empty(),
             is_patient: false,
             connection_flags: flags.connection_flags(),
-            dial_timeout: limit(&flags.dial_timeout, "dial-timeout", "2s")?,
+            dial_timeout: setting(&flags.dial_timeout, "dial-timeout", "2s").time_limit()?,
             keepalive: (
-                limit(&flags.keepalive_time, "keepalive-time", "10s")?,
-                limit(&flags.keepalive_timeout, "keepalive-timeout", "6s")?,
+                setting(&flags.keepalive_time, "keepalive-time", "10s").time_limit()?,
+                setting(&flags.keepalive_timeout, "keepalive-timeout", "6s").time_limit()?,
             ),
-            credentials: credentials(&user, &text(&flags.password, "password", ""), || ask("Password: "))?,
+            credentials: credentials(&user, &setting(&flags.password, "password", "").text, || ask("Password: "))?,
             token,
             message_limits: (
-                size(&flags.max_request_bytes, "max-request-bytes")?,
-                size(&flags.max_recv_bytes, "max-recv-bytes")?,
+                setting(&flags.max_request_bytes, "max-request-bytes", "0").size_limit()?,
+                setting(&flags.max_recv_bytes, "max-recv-bytes", "0").size_limit()?,
             ),
             tls: Settings {
                 cacert: tls_file(&flags.cacert, "cacert", cert::CA_CERTIFICATE),
                 cert: tls_file(&flags.cert, "cert", cert::CERTIFICATE),
                 key: tls_file(&flags.key, "key", cert::KEY),
-                insecure_transport: truth(&flags.insecure_transport, "insecure-transport", "true")?,
-                insecure_skip_verify: truth(&flags.insecure_skip_tls_verify, "insecure-skip-tls-verify", "false")?,
+                insecure_transport: setting(&flags.insecure_transport, "insecure-transport", "true").boolean()?,
+                insecure_skip_verify: setting(&flags.insecure_skip_tls_verify, "insecure-skip-tls-verify", "false")
+                    .boolean()?,
             }
             .checked()?,
         };
         if !cert_dir.is_empty() {
             cert::refuse_directory_of_ca(cert_dir.as_ref())?;
         }
-        if truth(&flags.debug, "debug", "false")? {
+        if setting(&flags.debug, "debug", "false").boolean()? {
             session.print_settings();
         }
         Ok(session)
@@ -230,7 +237,7 @@ impl Session {
     /// Returns these settings for requests whose work grows with the store. The default timeout then limits only the time
     /// to reach a server, which may take as long as it answers pings.
     pub(crate) fn patient(&self) -> Session {
-        self.patient_if(true)
+        Session { is_patient: true, ..self.clone() }
     }
 
     /// Like [`patient`](Self::patient), for a request that may or may not be of that kind.
@@ -296,19 +303,20 @@ impl Session {
         builder
     }
 
+    /// Returns the endpoints, of which there must be at least one.
+    pub(crate) fn given_endpoints(&self) -> raw::Result<&[String]> {
+        if self.endpoints.is_empty() { Err(Error::NoEndpoint) } else { Ok(&self.endpoints) }
+    }
+
     /// Creates a client that connects on its first call, and switches to another member after failures.
     pub(crate) fn client(&self) -> Result<stentor_client::Client> {
-        if self.endpoints.is_empty() {
-            return Err(Error::NoEndpoint.into());
-        }
         // No server was contacted yet, so the settings are invalid.
-        self.builder(&self.endpoints).build().map_err(Failure::args)
+        self.builder(self.given_endpoints()?).build().map_err(Failure::args)
     }
 
     /// Like [`client`](Self::client), but reports on standard error when an endpoint fails.
     pub(crate) fn client_reporting_outages(&self) -> Result<stentor_client::Client> {
-        self.client()?;
-        let builder = self.builder(&self.endpoints).on_event(|event| {
+        let builder = self.builder(self.given_endpoints()?).on_event(|event| {
             if let ClientEvent::EndpointDown { reason, .. } = event {
                 eprintln!("{reason}; retrying");
             }
@@ -349,24 +357,20 @@ impl Session {
     }
 
     /// Tries each endpoint once, and returns a connection to the first one that responds.
-    pub(crate) async fn connect_once(&self, endpoints: &[String]) -> std::result::Result<Client, Error> {
+    pub(crate) async fn connect_once(&self, endpoints: &[String]) -> raw::Result<Client> {
         let (request, response) = self.message_limits;
         Ok(Client::connect_with(self.builder(endpoints)).await?.with_message_limits(request, response))
     }
 
     /// Like [`connect_once`](Self::connect_once), with the login of another connection.
-    pub(crate) async fn connect_with_login_of(
-        &self,
-        other: &Client,
-        endpoints: &[String],
-    ) -> std::result::Result<Client, Error> {
+    pub(crate) async fn connect_with_login_of(&self, other: &Client, endpoints: &[String]) -> raw::Result<Client> {
         let (request, response) = self.message_limits;
         Ok(Client::with_login_of(other, self.builder(endpoints)).await?.with_message_limits(request, response))
     }
 
     /// Like [`connect_once`](Self::connect_once), but rotates the endpoints, so that a caller that retries after a
     /// failure uses another one.
-    pub(crate) async fn connect_in_turn(&self, endpoints: &mut [String]) -> std::result::Result<Client, Error> {
+    pub(crate) async fn connect_in_turn(&self, endpoints: &mut [String]) -> raw::Result<Client> {
         let order = endpoints.to_vec();
         // Rotate before the attempt, in case the caller cancels this future.
         endpoints.rotate_left(1.min(order.len()));
@@ -376,9 +380,14 @@ impl Session {
         Ok(client)
     }
 
-    /// Connects to the first endpoint that answers.
-    pub(crate) async fn connect(&self) -> Result<Client> {
-        Ok(self.connect_to(&self.endpoints).await?)
+    /// Connects to the first endpoint that answers. Fails like etcdctl: an unreachable server is a timeout.
+    pub(crate) async fn connect(&self) -> raw::Result<Client> {
+        self.reach(&self.endpoints).await.map_err(as_timeout)
+    }
+
+    /// Connects, and sends a single request.
+    pub(crate) async fn call<Q: Unary>(&self, request: Q) -> raw::Result<Q::Answer> {
+        self.connect().await?.call(request).await
     }
 
     /// Reads from any available member. Retries until the command timeout.
@@ -402,14 +411,9 @@ impl Session {
         }
     }
 
-    /// Like [`reach`](Self::reach), but fails like etcdctl: an unreachable server is a timeout. Prints the reason.
-    pub(crate) async fn connect_to(&self, endpoints: &[String]) -> std::result::Result<Client, Error> {
-        self.reach(endpoints).await.map_err(as_timeout)
-    }
-
     /// Connects to one of `endpoints`. Retries until the command timeout, since the server may be starting, and then
     /// returns the last error.
-    pub(crate) async fn reach(&self, endpoints: &[String]) -> std::result::Result<Client, Error> {
+    pub(crate) async fn reach(&self, endpoints: &[String]) -> raw::Result<Client> {
         let deadline = Instant::now() + self.command_timeout;
         let mut pause = Duration::from_millis(20);
         loop {
@@ -438,22 +442,6 @@ pub(crate) fn as_timeout(error: Error) -> Error {
     Error::DeadlineExceeded
 }
 
-/// Refuses settings for discovery, because ignoring them would contact the wrong servers.
-fn refuse_discovery(
-    flags: &Globals,
-    text: &impl Fn(&Option<String>, &str, &str) -> String,
-    truth: &impl Fn(&Option<String>, &str, &str) -> Result<bool>,
-) -> Result<()> {
-    let refuse =
-        |name: &str, what: &str| Err(Failure::new(Exit::BadFeature, format!("--{name} is not supported yet: {what}")));
-    for (flag, name) in [(&flags.discovery_srv, "discovery-srv"), (&flags.discovery_srv_name, "discovery-srv-name")] {
-        if !text(flag, name, "").is_empty() {
-            return refuse(name, "use --endpoints instead");
-        }
-    }
-    truth(&flags.insecure_discovery, "insecure-discovery", "true").map(|_| ())
-}
-
 /// Splits `NAME:PASSWORD`, or combines the name with a separate password. Without either, asks for the password.
 pub(crate) fn credentials(
     user: &str,
@@ -478,6 +466,7 @@ pub(crate) fn credentials(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Exit;
 
     fn session(flags: Globals, env: &[(&str, &str)]) -> Result<Session> {
         session_of(flags, env, "")

@@ -24,6 +24,22 @@ impl Table {
         }
     }
 
+    /// Formats the table without borders, with two spaces between columns. `left` contains the indexes of left-aligned
+    /// columns.
+    pub(crate) fn plain(&self, left: &[usize]) -> String {
+        let widths = self.widths();
+        let mut out = String::new();
+        for row in &self.rows {
+            let mut line = String::new();
+            for (i, (cell, &width)) in row.iter().zip(&widths).enumerate() {
+                line += &if left.contains(&i) { format!("{cell:<width$}  ") } else { format!("{cell:>width$}  ") };
+            }
+            out.push_str(line.trim_end());
+            out.push('\n');
+        }
+        out
+    }
+
     fn widths(&self) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |i: usize| self.rows.iter().filter_map(|r| r.get(i)).map(|c| c.chars().count()).max().unwrap_or(0);
@@ -49,26 +65,6 @@ impl fmt::Display for Table {
             }
         }
         rule(f, "└", "┴", "┘")
-    }
-}
-
-impl Table {
-    /// Formats the table without borders, with two spaces between columns. `left` contains the indexes of left-aligned
-    /// columns.
-    pub(crate) fn plain(&self, left: &[usize]) -> String {
-        let widths = self.widths();
-        let mut out = String::new();
-        for row in &self.rows {
-            let mut line = String::new();
-            for (i, (cell, &width)) in row.iter().zip(&widths).enumerate() {
-                let gap = if i > 0 { "  " } else { "" };
-                line +=
-                    &if left.contains(&i) { format!("{gap}{cell:<width$}") } else { format!("{gap}{cell:>width$}") };
-            }
-            out.push_str(line.trim_end());
-            out.push('\n');
-        }
-        out
     }
 }
 

@@ -7,14 +7,8 @@ use crate::print::{Format, show};
 use crate::session::Session;
 
 /// List and disarm alarms, such as a full disk or corrupt data
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// List the alarms
     #[command(alias = "ls")]
     List {
@@ -30,14 +24,13 @@ enum Command {
 
 /// Requests the alarms of all members.
 pub(crate) async fn list(client: &Client) -> stentor_client::raw::Result<AlarmResponse> {
-    let request = AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
-    client.call(request).await
+    client.call(AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() }).await
 }
 
-impl Args {
+impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Table)?;
-        let (name, none) = match &self.command {
+        let (name, none) = match &self {
             Command::List { none } => ("list", none),
             Command::Disarm { none } => ("disarm", none),
         };
@@ -45,7 +38,7 @@ impl Args {
             return Err(Failure::args(format!("alarm {name} command accepts no arguments")));
         }
         let client = session.connect().await?;
-        let response = match self.command {
+        let response = match self {
             Command::List { .. } => list(&client).await?,
             Command::Disarm { .. } => disarm_all(&client).await?,
         };

@@ -12,14 +12,8 @@ use crate::print::{Format, show};
 use crate::session::Session;
 
 /// Enable or disable authentication
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Require a user for every request; needs a user named root
     #[command(after_help = "\
 Grants the role root to the user root if necessary. If Stentor identifies this client as root by its certificate, that
@@ -45,9 +39,9 @@ Examples:
     },
 }
 
-impl Args {
+impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        let (name, arguments) = match &self.command {
+        let (name, arguments) = match &self {
             Command::Enable { arguments } => ("enable", arguments),
             Command::Disable { arguments } => ("disable", arguments),
             Command::Status { arguments } => ("status", arguments),
@@ -55,7 +49,7 @@ impl Args {
         if !arguments.is_empty() {
             return Err(Failure::args(format!("auth {name} command does not accept any arguments")));
         }
-        match self.command {
+        match self {
             Command::Enable { .. } => {
                 let client = session.connect().await?;
                 match enable(&client).await {
@@ -72,12 +66,12 @@ impl Args {
                 show("Authentication Enabled\n")
             }
             Command::Disable { .. } => {
-                session.connect().await?.call(AuthDisableRequest {}).await?;
+                session.call(AuthDisableRequest {}).await?;
                 show("Authentication Disabled\n")
             }
             Command::Status { .. } => {
                 session.printer.refuse(Format::Table)?;
-                let status = session.connect().await?.call(AuthStatusRequest {}).await?;
+                let status = session.call(AuthStatusRequest {}).await?;
                 show(session.printer.auth_status(&status))
             }
         }
@@ -91,7 +85,7 @@ async fn is_root_by_certificate(client: &Client, session: &Session) -> bool {
     !session.logs_in() && client.call(DiagnosticsRequest {}).await.is_ok_and(|member| member.certificate_user == ROOT)
 }
 
-async fn enable(client: &Client) -> std::result::Result<(), Error> {
+async fn enable(client: &Client) -> Result<(), Error> {
     match client.call(AuthEnableRequest {}).await {
         Err(Error::Etcd(EtcdError::RootRoleNotExist)) => {}
         enabled => return enabled.map(|_| ()),

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::failure::{Exit, Failure, Result, text};
 use crate::go;
 use crate::print::show;
-use crate::progress::Bar;
+use crate::progress::count_bar;
 use crate::session::Session;
 
 mod memory;
@@ -18,14 +18,8 @@ mod report;
 use report::Report;
 
 /// Measure the performance of a cluster by writing to it
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Write at a constant rate, and check throughput and latency
     #[command(after_help = "Example:\n  stentorctl check perf --load=m --auto-compact")]
     Perf {
@@ -50,7 +44,7 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct Common {
+pub(crate) struct Common {
     /// Size of the load: s(mall), m(edium), l(arge) or xl(arge)
     #[arg(long, default_value = "s")]
     load: String,
@@ -77,13 +71,13 @@ fn load(name: &str) -> Result<Load> {
         "m" | "medium" => Ok(Load { perf: (200, 1_000), datascale: (200, 100_000) }),
         "l" | "large" => Ok(Load { perf: (500, 8_000), datascale: (500, 1_000_000) }),
         "xl" | "xLarge" => Ok(Load { perf: (1_000, 15_000), datascale: (1_000, 3_000_000) }),
-        _ => Err(Failure::new(Exit::BadFeature, format!("unknown load option {name}"))),
+        _ => Err(Failure::unsupported(format!("unknown load option {name}"))),
     }
 }
 
-impl Args {
+impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        match self.command {
+        match self {
             Command::Perf { common, prefix, duration } => perf(session, &common, prefix, duration).await,
             Command::Datascale { common, prefix } => datascale(session, &common, prefix).await,
         }
@@ -106,12 +100,12 @@ where
     F: Future<Output = Write>,
 {
     let mut report = Report::default();
-    let bar = Bar::count(duration.as_secs(), "seconds");
+    let bar = count_bar(duration.as_secs(), "seconds");
     let start = Instant::now();
     let mut tick = tokio::time::interval(Duration::from_secs(1).div_f64(f64::from(rate)));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Burst);
     let mut writes = FuturesUnordered::new();
-    let (mut next, mut seconds) = (0, 0);
+    let mut next = 0;
     loop {
         // Process responses immediately. Otherwise the latency would include the wait for the next write.
         let due = tokio::select! {
@@ -127,8 +121,7 @@ where
         }
         writes.push(put(next, due));
         next += 1;
-        bar.add(start.elapsed().as_secs() - seconds);
-        seconds = start.elapsed().as_secs();
+        bar.set_position(start.elapsed().as_secs());
     }
     while let Some(write) = writes.next().await {
         report.take(write);
@@ -141,9 +134,9 @@ async fn datascale(session: &Session, common: &Common, prefix: String) -> Result
     let (writers, keys) = load(&common.load)?.datascale;
     let reserved = CheckKeys::reserve(session, prefix).await?;
     let resident = || async {
-        memory::resident_bytes(reserved.client.endpoint().authority()).await.map_err(|why| {
-            Failure::new(Exit::Error, format!("FAIL: Could not read process_resident_memory_bytes: {why}"))
-        })
+        memory::resident_bytes(reserved.client.endpoint().authority())
+            .await
+            .map_err(|why| Failure::error(format!("FAIL: Could not read process_resident_memory_bytes: {why}")))
     };
     show(format!(
         "Start data scale check for work load [{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {writers} \
@@ -151,12 +144,11 @@ async fn datascale(session: &Session, common: &Common, prefix: String) -> Result
     ))?;
     let before = resident().await?;
     let mut report = Report::default();
-    let bar = Bar::count(keys, "keys");
-    let puts = futures::stream::iter((0..keys).map(|n| reserved.put(n, Instant::now()))).buffer_unordered(writers);
-    let mut puts = std::pin::pin!(puts);
+    let bar = count_bar(keys, "keys");
+    let mut puts = futures::stream::iter((0..keys).map(|n| reserved.put(n, Instant::now()))).buffer_unordered(writers);
     while let Some(write) = puts.next().await {
         report.take(write);
-        bar.add(1);
+        bar.inc(1);
     }
     drop(bar);
     let after = resident().await?;
@@ -169,7 +161,7 @@ async fn datascale(session: &Session, common: &Common, prefix: String) -> Result
 }
 
 /// Result of a write: its duration or error.
-type Write = std::result::Result<Duration, String>;
+type Write = Result<Duration, String>;
 
 /// Keys below a prefix that only this check uses.
 struct CheckKeys {

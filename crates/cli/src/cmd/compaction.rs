@@ -1,7 +1,7 @@
 use stentor_client::history::Moment;
 use stentor_proto::etcdserverpb::CompactionRequest;
 
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::print::{show, stamp};
 use crate::progress::waiting;
 use crate::session::Session;
@@ -32,7 +32,7 @@ impl Args {
         let revision = match (go::parse_int(revision, 10), moment::parse(revision)) {
             (Ok(revision), _) => revision,
             (Err(_), Ok(time)) => revision_at(time, session).await?,
-            (Err(cause), Err(_)) => return Err(Failure::new(Exit::Error, cause)),
+            (Err(cause), Err(_)) => return Err(Failure::error(cause)),
         };
         let client = session.patient_if(self.physical).connect().await?;
         waiting("compacting", client.call(CompactionRequest { revision, physical: self.physical })).await?;

@@ -2,7 +2,7 @@ use std::str::FromStr as _;
 
 use clap_complete::Shell;
 
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::go;
 use crate::print::show;
 
@@ -22,11 +22,11 @@ impl Args {
     pub(crate) fn run(self) -> Result<()> {
         let [name] = self.shell.as_slice() else {
             let message = format!("accepts 1 arg(s), received {}", self.shell.len());
-            return Err(Failure::new(Exit::Error, message));
+            return Err(Failure::error(message));
         };
         let shell = Shell::from_str(name).map_err(|_| {
-            let name = go::quote(name.as_bytes());
-            Failure::new(Exit::Error, format!("invalid argument {name} for \"stentorctl completion\""))
+            let name = go::quote(name);
+            Failure::error(format!("invalid argument {name} for \"stentorctl completion\""))
         })?;
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut crate::args::command(), "stentorctl", &mut script);

@@ -1,12 +1,13 @@
 use std::time::Instant;
 
-use super::{all_endpoints, connect_one};
+use stentor_proto::etcdserverpb::DefragmentRequest;
+
+use super::{all_endpoints, call_one};
 use crate::failure::{Exit, Failure, Result, text};
 use crate::go;
 use crate::print::show;
 use crate::progress::waiting;
 use crate::session::Session;
-use stentor_proto::etcdserverpb::DefragmentRequest;
 
 /// Reclaim the disk space of deleted history, one member at a time
 #[derive(Debug, clap::Args)]
@@ -24,10 +25,11 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
+        let patient = session.patient();
         let mut failed = false;
         for endpoint in all_endpoints(session, self.cluster).await? {
             let start = Instant::now();
-            let call = async { connect_one(&session.patient(), &endpoint).await?.call(DefragmentRequest {}).await };
+            let call = call_one(&patient, &endpoint, DefragmentRequest {});
             let result = waiting(format!("defragmenting {endpoint}"), call).await;
             let took = go::duration(start.elapsed());
             match result {

@@ -3,12 +3,11 @@ use std::time::Duration;
 
 use stentor_client::KeyValue;
 use stentor_proto::etcdserverpb::RangeResponse;
-use stentor_proto::mvccpb;
 
 use super::bytes;
 use super::lease_holder::{Interrupts, LeaseHolder, read_own_key};
-use crate::failure::{Exit, Failure, Result};
-use crate::print::{Format, Show, show};
+use crate::failure::{Failure, Result};
+use crate::print::{Format, Show, pair_message, show};
 use crate::session::Session;
 
 /// Campaign in an election and lead until interrupted, or observe the leader
@@ -62,7 +61,7 @@ async fn lead(stay: &mut LeaseHolder, name: &OsStr, proposal: &OsStr, session: &
     let campaign = stay.client.election(bytes(name)).campaign(bytes(proposal)).lease(&stay.lease);
     let leadership = stay.wait_for(campaign).await?;
     show(session.printer.get(&read_own_key(leadership.key(), session).await?, Show::Pairs))?;
-    stay.hold(leadership.lost()).await.map_err(|why| Failure::new(Exit::Error, format!("elect: {why}")))
+    stay.hold(leadership.lost()).await.map_err(|why| Failure::error(format!("elect: {why}")))
 }
 
 /// Prints each new leader and each new proposal.
@@ -75,7 +74,7 @@ async fn listen(name: &OsStr, session: &Session) -> Result<()> {
             show(session.printer.get(&answer(&pair, session).await?, Show::Pairs))?;
         }
     }
-    Err(Failure::new(Exit::Error, "elect: observer lost"))
+    Err(Failure::error("elect: observer lost"))
 }
 
 /// Wraps the pair in a response, since all formats except `simple` print its header.
@@ -84,13 +83,5 @@ async fn answer(pair: &KeyValue, session: &Session) -> Result<RangeResponse> {
         Format::Simple => None,
         _ => read_own_key(pair.key(), session).await?.header,
     };
-    let kv = mvccpb::KeyValue {
-        key: pair.key().clone(),
-        value: pair.value().clone(),
-        create_revision: pair.create_revision().get(),
-        mod_revision: pair.mod_revision().get(),
-        version: i64::try_from(pair.version()).unwrap_or(i64::MAX),
-        lease: pair.lease().map_or(0, |lease| lease.get()),
-    };
-    Ok(RangeResponse { header, kvs: vec![kv], ..Default::default() })
+    Ok(RangeResponse { header, kvs: vec![pair_message(pair)], ..Default::default() })
 }

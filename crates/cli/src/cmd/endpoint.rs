@@ -1,9 +1,9 @@
 use std::time::Instant;
 
 use futures::future::join_all;
-use stentor_proto::etcdserverpb::{HashKvRequest, MemberListRequest, StatusRequest};
+use stentor_proto::etcdserverpb::{HashKvRequest, StatusRequest};
 
-use super::{all_endpoints, call_one, health};
+use super::{all_endpoints, call_one, client_urls, health, known_members};
 use crate::failure::{Exit, Failure, Result, text};
 use crate::flags::int;
 use crate::go;
@@ -52,7 +52,8 @@ impl Args {
         let endpoints = match all_endpoints(session, self.cluster).await {
             Err(failure) if self.cluster && matches!(self.command, Command::Health { .. }) => {
                 // The member list needs a majority, and its loss is what this command should explain.
-                let _ = health(&last_known_endpoints(session).await, session).await;
+                let known = known_members(session, session.command_timeout).await.map(client_urls);
+                let _ = health(known.as_ref().unwrap_or(&session.endpoints), session).await;
                 return Err(failure);
             }
             endpoints => endpoints?,
@@ -66,16 +67,6 @@ impl Args {
             super::mention_other_members(session).await;
         }
         result
-    }
-}
-
-/// Returns the endpoints of the members that a given endpoint knows by itself, or else the given ones.
-async fn last_known_endpoints(session: &Session) -> Vec<String> {
-    let ask =
-        async { session.connect_once(&session.endpoints).await?.call(MemberListRequest { linearizable: false }).await };
-    match tokio::time::timeout(session.command_timeout, ask).await {
-        Ok(Ok(list)) => list.members.into_iter().flat_map(|member| member.client_ur_ls).collect(),
-        _ => session.endpoints.clone(),
     }
 }
 
@@ -120,7 +111,7 @@ async fn health(endpoints: &[String], session: &Session) -> Result<()> {
         }
     }
     if all.iter().any(|h| !h.health) {
-        return Err(Failure::new(Exit::Error, "unhealthy cluster"));
+        return Err(Failure::error("unhealthy cluster"));
     }
     Ok(())
 }

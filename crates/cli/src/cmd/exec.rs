@@ -33,7 +33,7 @@ impl Exec {
             let kv = event.kv.clone().unwrap_or_default();
             let env = vec![
                 ("ETCD_WATCH_REVISION", revision.to_string().into()),
-                ("ETCD_WATCH_EVENT_TYPE", go::quote(event_type(event).as_bytes()).into()),
+                ("ETCD_WATCH_EVENT_TYPE", go::quote(event_type(event)).into()),
                 ("ETCD_WATCH_KEY", go::quote(&kv.key).into()),
                 ("ETCD_WATCH_VALUE", go::quote(&kv.value).into()),
             ];
@@ -49,7 +49,7 @@ impl Exec {
     }
 
     /// Runs the program with these environment variables and waits for its end. Fails if it can't be started.
-    pub(crate) async fn status(&self, env: Vec<(&str, OsString)>) -> std::result::Result<ExitStatus, String> {
+    pub(crate) async fn status(&self, env: Vec<(&str, OsString)>) -> Result<ExitStatus, String> {
         let mut command = Command::new(&self.program);
         command.args(&self.args).stdin(Stdio::null()).envs(env);
         match tokio::task::spawn_blocking(move || command.status()).await {
@@ -74,26 +74,19 @@ impl Exec {
     }
 }
 
-/// Names that Go uses for fatal signals.
-const SIGNALS: [(i32, &str); 8] = [
-    (1, "hangup"),
-    (2, "interrupt"),
-    (3, "quit"),
-    (6, "aborted"),
-    (9, "killed"),
-    (11, "segmentation fault"),
-    (13, "broken pipe"),
-    (15, "terminated"),
-];
-
 /// Formats an exit status like Go.
 pub(crate) fn ended(status: ExitStatus) -> String {
-    match (status.code(), status.signal()) {
-        (Some(code), _) => format!("exit status {code}"),
-        (None, Some(signal)) => match SIGNALS.iter().find(|(number, _)| *number == signal) {
-            Some((_, name)) => format!("signal: {name}"),
-            None => format!("signal: {signal}"),
-        },
-        (None, None) => status.to_string(),
-    }
+    let Some(signal) = status.signal() else { return format!("exit status {}", status.code().unwrap_or(-1)) };
+    let name = match signal {
+        1 => "hangup",
+        2 => "interrupt",
+        3 => "quit",
+        6 => "aborted",
+        9 => "killed",
+        11 => "segmentation fault",
+        13 => "broken pipe",
+        15 => "terminated",
+        _ => &signal.to_string(),
+    };
+    format!("signal: {name}")
 }

@@ -5,7 +5,7 @@ use stentor_client::raw::{Client, Error, proto::etcdserverpb::RangeRequest, prot
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::{bytes, get_at, key_range, linearizable, refuse_with};
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::flags::int;
 use crate::moment;
 use crate::print::{Format, Show, hint, show};
@@ -43,10 +43,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
     at: Option<Moment>,
     /// Sort order: ASCEND or DESCEND
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "")]
     order: String,
     /// Sort field: CREATE, KEY, MODIFY, VALUE or VERSION
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "")]
     sort_by: String,
     /// Consistency: linearizable (l) or serializable (s)
     #[arg(long, default_value = "l")]
@@ -117,7 +117,7 @@ impl Args {
             "ASCEND" if target == SortTarget::Key => Ok(SortOrder::None),
             "ASCEND" => Ok(SortOrder::Ascend),
             "DESCEND" => Ok(SortOrder::Descend),
-            _ => Err(Failure::new(Exit::BadFeature, format!("bad sort order {}", self.order))),
+            _ => Err(Failure::unsupported(format!("bad sort order {}", self.order))),
         }
     }
 
@@ -128,7 +128,7 @@ impl Args {
             "MODIFY" => Ok(SortTarget::Mod),
             "VALUE" => Ok(SortTarget::Value),
             "VERSION" => Ok(SortTarget::Version),
-            _ => Err(Failure::new(Exit::BadFeature, format!("bad sort target {}", self.sort_by))),
+            _ => Err(Failure::unsupported(format!("bad sort target {}", self.sort_by))),
         }
     }
 

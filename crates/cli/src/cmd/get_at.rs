@@ -1,6 +1,6 @@
 //! `get --at`: reads keys as they were at a moment.
 
-use stentor_client::history::{Moment, Scan, Version};
+use stentor_client::history::Moment;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 
 use super::client_range;
@@ -19,11 +19,15 @@ pub(super) async fn read(request: RangeRequest, at: Moment, session: &Session) -
     let mut response = RangeResponse { header, ..Default::default() };
     if !request.count_only {
         let scan = past.list(range.clone(), at);
-        let scan = if request.keys_only { scan.keys_only() } else { scan };
+        let mut scan = if request.keys_only { scan.keys_only() } else { scan };
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let (versions, more) = first(scan, limit).await?;
-        response.kvs = versions.iter().map(|version| pair_message(&version.kv)).collect();
-        response.more = more;
+        while let Some(version) = scan.next().await.transpose()? {
+            if response.kvs.len() == limit {
+                response.more = true;
+                break;
+            }
+            response.kvs.push(pair_message(&version.kv));
+        }
     }
     // The count includes the keys beyond the limit. The simple format doesn't show it.
     if request.count_only || response.more && session.printer.format != Format::Simple {
@@ -35,16 +39,4 @@ pub(super) async fn read(request: RangeRequest, at: Moment, session: &Session) -
         response.count = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
     }
     Ok(response)
-}
-
-/// Returns the first versions, and whether there are more.
-async fn first(mut scan: Scan<Version>, limit: usize) -> Result<(Vec<Version>, bool)> {
-    let mut versions = Vec::new();
-    while let Some(version) = scan.next().await.transpose()? {
-        if versions.len() == limit {
-            return Ok((versions, true));
-        }
-        versions.push(version);
-    }
-    Ok((versions, false))
 }

@@ -14,14 +14,8 @@ use crate::print::{Format, hint, show};
 use crate::session::Session;
 
 /// Manage leases
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Create a lease
     #[command(after_help = "Example:\n  stentorctl lease grant 60")]
     Grant {
@@ -61,10 +55,10 @@ enum Command {
     },
 }
 
-impl Args {
+impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Table)?;
-        match self.command {
+        match self {
             Command::Grant { ttl } => grant(&ttl, session).await,
             Command::Revoke { id } => revoke(&id, session).await,
             Command::Timetolive { id, keys } => time_to_live(&id, keys, session).await,
@@ -78,34 +72,28 @@ async fn grant(args: &[String], session: &Session) -> Result<()> {
     let [ttl] = args else { return Err(Failure::args("lease grant command needs TTL argument")) };
     let ttl = crate::flags::duration_in_seconds(ttl).map_or_else(|| go::parse_int(ttl, 10), Ok);
     let ttl = ttl.map_err(|cause| Failure::args(format!("bad TTL ({cause})")))?;
-    let call = async {
-        let client = session.connect().await?;
-        Ok(client.call(LeaseGrantRequest { ttl, id: 0 }).await?)
-    };
-    let response = call.await.map_err(|f: Failure| f.within("failed to grant lease"))?;
+    let response = session.call(LeaseGrantRequest { ttl, id: 0 }).await;
+    let response = response.map_err(|error| Failure::from(error).within("failed to grant lease"))?;
     show(session.printer.grant(&response))
 }
 
 async fn revoke(args: &[String], session: &Session) -> Result<()> {
     let [id] = args else { return Err(Failure::args("lease revoke command needs 1 argument")) };
     let id = lease_id(id, "arg ")?;
-    let call = async {
-        let client = session.patient().connect().await?;
-        Ok(client.call(LeaseRevokeRequest { id }).await?)
-    };
-    let response = call.await.map_err(|f: Failure| f.within("failed to revoke lease"))?;
+    let response = session.patient().call(LeaseRevokeRequest { id }).await;
+    let response = response.map_err(|error| Failure::from(error).within("failed to revoke lease"))?;
     show(session.printer.change(response.header, format!("lease {id:016x} revoked")))
 }
 
 async fn time_to_live(args: &[String], keys: bool, session: &Session) -> Result<()> {
     let [id] = args else { return Err(Failure::args("lease timetolive command needs lease ID as argument")) };
     let request = LeaseTimeToLiveRequest { id: lease_id(id, "arg ")?, keys };
-    let response = session.patient_if(keys).connect().await?.call(request).await?;
+    let response = session.patient_if(keys).call(request).await?;
     show(session.printer.time_to_live(&response, keys))
 }
 
 async fn list(session: &Session) -> Result<()> {
-    let response = session.patient().connect().await?.call(LeaseLeasesRequest {}).await?;
+    let response = session.patient().call(LeaseLeasesRequest {}).await?;
     show(session.printer.leases(&response))?;
     if !response.leases.is_empty() {
         hint("`lease timetolive ID --keys` shows the remaining time and the keys of a lease.");

@@ -7,7 +7,7 @@ use stentor_client::{Client, Lease, LeaseState, OwnershipLoss};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::session::Session;
 
 /// Receives SIGINT and SIGTERM, which then no longer end the process.
@@ -39,6 +39,7 @@ pub(crate) struct LeaseHolder {
 impl LeaseHolder {
     /// Creates the lease. If this client dies, other clients wait at most `ttl`.
     pub(crate) async fn begin(session: &Session, ttl: Duration) -> Result<LeaseHolder> {
+        // Listen first: a signal that killed the process would leave the lease behind until it expires.
         let mut interrupts = Interrupts::listen()?;
         let client = session.client()?;
         let lease = tokio::select! {
@@ -57,7 +58,7 @@ impl LeaseHolder {
     }
 
     /// Holds the lock or leadership until a signal arrives. Returns the reason if it is lost before.
-    pub(crate) async fn hold(&mut self, lost: impl Future<Output = OwnershipLoss>) -> std::result::Result<(), String> {
+    pub(crate) async fn hold(&mut self, lost: impl Future<Output = OwnershipLoss>) -> Result<(), String> {
         tokio::select! {
             why = lost => Err(match why {
                 // etcdctl detects only this reason, and prints this message.
@@ -80,7 +81,7 @@ impl LeaseHolder {
 
 /// Returns the error for an interrupted wait, worded like etcdctl's.
 fn interrupted() -> Failure {
-    Failure::new(Exit::Error, "context canceled")
+    Failure::error("context canceled")
 }
 
 /// Reads the current state of the key that represents the lock or leadership.

@@ -56,14 +56,14 @@ async fn under_lock(stay: &mut LeaseHolder, name: &OsStr, exec: Option<Exec>, se
     let guard = stay.wait_for(lock).await?;
     let pair = read_own_key(guard.key(), session).await?;
     if pair.kvs.is_empty() {
-        return Err(Failure::new(Exit::Error, "lock lost on init"));
+        return Err(Failure::error("lock lost on init"));
     }
     if let Some(exec) = exec {
         // Use the current revision. The previous holder may have seen revisions after the creation of this key.
         return run(&exec, &guard, pair.header.map_or(0, |h| h.revision)).await;
     }
     show(session.printer.get(&pair, Show::Pairs))?;
-    stay.hold(guard.lost()).await.map_err(|why| Failure::new(Exit::Error, why))
+    stay.hold(guard.lost()).await.map_err(Failure::error)
 }
 
 /// Runs the command until it ends, even if the lock is lost in the meantime.
@@ -84,6 +84,6 @@ async fn run(exec: &Exec, guard: &LockGuard, revision: i64) -> Result<()> {
             let code = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX);
             Err(Failure::new(Exit::Command(code), ended(status)))
         }
-        Err(cause) => Err(Failure::new(Exit::Error, cause)),
+        Err(cause) => Err(Failure::error(cause)),
     }
 }

@@ -22,24 +22,18 @@ use crate::failure::{Exit, Failure, Result, io_text};
 use crate::json;
 
 /// Inspect the log of a stopped member
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
 Examples:
   stentorctl log dump --data-dir default.etcd
   stentorctl log dump --data-dir default.etcd --wal-dir /fast/log | jq -r 'select(.type == \"put\") | .request.key'")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Print each log entry as a line of JSON, without modifying the log
     Dump(Dump),
 }
 
 #[derive(Debug, clap::Args)]
-struct Dump {
+pub(crate) struct Dump {
     /// Data directory of the member
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
@@ -61,18 +55,19 @@ const LOG_ENTRY: &str = "stentor.storage.v1.LogEntry";
 /// Type of an entry without a request.
 const EMPTY: &str = "empty";
 
-impl Args {
+impl Command {
     pub(crate) fn run(self) -> Result<()> {
-        let Command::Dump(dump) = self.command;
+        let Command::Dump(dump) = self;
         dump.run()
     }
 }
 
 impl Dump {
     fn run(self) -> Result<()> {
+        // Held until the end: a server that started meanwhile would append to the log and delete its old segments.
         let _locked = lock(&self.data_dir)?;
         let path = self.wal_dir.unwrap_or_else(|| self.data_dir.join(LOG));
-        let failed = |error: DumpError| Failure::new(Exit::Error, format!("cannot dump {}: {error}", path.display()));
+        let failed = |error: DumpError| Failure::error(format!("cannot dump {}: {error}", path.display()));
         if !path.is_dir() {
             return Err(failed(DumpError::NoLog));
         }
@@ -121,37 +116,35 @@ enum DumpError {
 /// Locks the stores in a data directory, so that no server can use it until the files are dropped. Fails if a server is
 /// running.
 fn lock(data_dir: &Path) -> Result<Vec<File>> {
-    let failed = |error: &std::io::Error| {
-        Failure::new(Exit::Error, format!("cannot read {}: {}", data_dir.display(), io_text(error)))
-    };
+    let failed = |error| Failure::error(format!("cannot read {}: {}", data_dir.display(), io_text(&error)));
     let mut held = Vec::new();
-    for entry in fs::read_dir(data_dir).map_err(|error| failed(&error))? {
-        let entry = entry.map_err(|error| failed(&error))?;
+    for entry in fs::read_dir(data_dir).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
         if !entry.file_name().to_string_lossy().starts_with(STORE) {
             continue;
         }
         let file = match File::open(entry.path().join(LOCK)) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
-            file => file.map_err(|error| failed(&error))?,
+            file => file.map_err(failed)?,
         };
         match fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => held.push(file),
             Err(Errno::AGAIN | Errno::ACCESS) => {
                 let path = data_dir.display();
                 let text = format!("{path} is in use by a running server: stop it, or dump a copy of its directories");
-                return Err(Failure::new(Exit::Error, text));
+                return Err(Failure::error(text));
             }
-            Err(errno) => return Err(failed(&errno.into())),
+            Err(errno) => return Err(failed(errno.into())),
         }
     }
     if held.is_empty() {
         let text = format!("{} is not the data directory of a server", data_dir.display());
-        return Err(Failure::new(Exit::Error, text));
+        return Err(Failure::error(text));
     }
     Ok(held)
 }
 
-fn dump(reading: &Reading, out: &mut impl Write) -> std::result::Result<(), DumpError> {
+fn dump(reading: &Reading, out: &mut impl Write) -> Result<(), DumpError> {
     let Some(message) = MessageId::named(LOG_ENTRY) else { unreachable!("{LOG_ENTRY} is part of the protocol") };
     for span in reading.spans() {
         let mut next = span.first();
@@ -205,7 +198,7 @@ struct Proposal {
 }
 
 /// Formats an entry.
-fn line(entry: Entry, commit: u64, message: MessageId) -> std::result::Result<String, DumpError> {
+fn line(entry: Entry, commit: u64, message: MessageId) -> Result<String, DumpError> {
     let LogPosition { index, term } = entry.position;
     let (change, data) = match Payload::of(entry)? {
         Payload::Nothing => (None, None),

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_client::{Client, ErrorKind, Revision};
+use stentor_client::{ErrorKind, Revision};
 
 use super::bytes;
 use super::lease_holder::Interrupts;
@@ -35,10 +35,10 @@ pub(crate) struct Args {
     #[arg(value_name = "DESTINATION")]
     destination: Vec<String>,
     /// Copy only keys with this prefix
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "")]
     prefix: OsString,
     /// Prefix at the destination that replaces the source prefix
-    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
+    #[arg(long, value_name = "PREFIX", default_value = "")]
     dest_prefix: OsString,
     /// Remove the source prefix at the destination
     #[arg(long)]
@@ -50,23 +50,23 @@ pub(crate) struct Args {
     #[arg(long, value_parser = uint, default_value = "128")]
     max_txn_ops: u64,
     /// Verify certificates of TLS-enabled destination servers using this CA bundle
-    #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
+    #[arg(long, value_name = "FILE", default_value = "")]
     dest_cacert: String,
     /// Client certificate for the destination; requires --dest-key
-    #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
+    #[arg(long, value_name = "FILE", default_value = "")]
     dest_cert: String,
     /// Private key of the client certificate
-    #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
+    #[arg(long, value_name = "FILE", default_value = "")]
     dest_key: String,
     /// Use unencrypted connections for destinations without a scheme, unless other flags request TLS
-    #[arg(long, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, value_parser = go::parse_bool,
-          default_missing_value = "true", default_value = "true", value_name = "BOOL")]
+    #[arg(long, action = clap::ArgAction::Set, value_parser = go::parse_bool, default_value = "true",
+        value_name = "BOOL")]
     dest_insecure_transport: bool,
     /// User at the destination, as NAME or NAME:PASSWORD
-    #[arg(long, value_name = "NAME[:PASSWORD]", default_value = "", hide_default_value = true)]
+    #[arg(long, value_name = "NAME[:PASSWORD]", default_value = "")]
     dest_user: String,
     /// Password of the destination user
-    #[arg(long, value_name = "PASSWORD", default_value = "", hide_default_value = true)]
+    #[arg(long, value_name = "PASSWORD", default_value = "")]
     dest_password: String,
 }
 
@@ -80,8 +80,8 @@ impl Args {
         let from = Revision::new(self.rev).filter(|rev| *rev > Revision::FIRST);
         let max_txn_ops = usize::try_from(self.max_txn_ops).unwrap_or(usize::MAX).max(1);
         let written = Cell::new(0);
-        let (source, destination): (Client, Client) =
-            (session.connected_client().await?, destination.connected_client().await?);
+        let source = session.connected_client().await?;
+        let destination = destination.connected_client().await?;
         let mut mirror = Mirror::new(source, destination, prefixes, max_txn_ops, &written);
         let mut interrupts = Interrupts::listen()?;
         let ended = tokio::select! {

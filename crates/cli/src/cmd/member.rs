@@ -6,20 +6,14 @@ use stentor_proto::etcdserverpb::{
 };
 
 use super::{linearizable, member_id};
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::go;
 use crate::print::{Format, MemberChange, hint, show};
 use crate::session::Session;
 
 /// Manage the members of the cluster
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Add a member to the cluster; start it afterwards
     #[command(after_help = "\
 Prints environment variables for the new member. Start it with these and an empty data directory.
@@ -31,7 +25,7 @@ Example:
         #[arg(value_name = "NAME")]
         name: Vec<String>,
         /// Comma-separated peer URLs of the new member
-        #[arg(long, value_name = "URLS", default_value = "", hide_default_value = true)]
+        #[arg(long, value_name = "URLS", default_value = "")]
         peer_urls: String,
         /// Add the member without a vote until it is promoted
         #[arg(long)]
@@ -53,7 +47,7 @@ Example:
         #[arg(value_name = "ID")]
         id: Vec<String>,
         /// Comma-separated new peer URLs of the member
-        #[arg(long, value_name = "URLS", default_value = "", hide_default_value = true)]
+        #[arg(long, value_name = "URLS", default_value = "")]
         peer_urls: String,
     },
     /// Promote a learner to a voting member after it has caught up
@@ -75,31 +69,31 @@ Example:
     },
 }
 
-impl Args {
+impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        let (done, id, members) = match self.command {
+        let (done, id, members) = match self {
             Command::Add { name, peer_urls, learner } => return add(&name, &peer_urls, learner, session).await,
             Command::List { consistency, .. } => {
                 let linearizable = linearizable(&consistency)?;
-                let response = session.connect().await?.call(MemberListRequest { linearizable }).await?;
+                let response = session.call(MemberListRequest { linearizable }).await?;
                 show(session.printer.members(&response))?;
                 hint("A member counts as started even if it is down now. `status` asks each one.");
                 return Ok(());
             }
             Command::Remove { id } => {
                 let id = only(&id)?;
-                let r = session.connect().await?.call(MemberRemoveRequest { id }).await?;
+                let r = session.call(MemberRemoveRequest { id }).await?;
                 ("removed from", id, MemberListResponse { header: r.header, members: r.members })
             }
             Command::Update { id, peer_urls } => {
                 let id = only(&id)?;
                 let request = MemberUpdateRequest { id, peer_ur_ls: urls(&peer_urls)? };
-                let r = session.connect().await?.call(request).await?;
+                let r = session.call(request).await?;
                 ("updated in", id, MemberListResponse { header: r.header, members: r.members })
             }
             Command::Promote { id } => {
                 let id = only(&id)?;
-                let r = session.connect().await?.call(MemberPromoteRequest { id }).await?;
+                let r = session.call(MemberPromoteRequest { id }).await?;
                 ("promoted in", id, MemberListResponse { header: r.header, members: r.members })
             }
         };
@@ -118,7 +112,7 @@ async fn add(name: &[String], peer_urls: &str, is_learner: bool, session: &Sessi
         }
     };
     let request = MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
-    let MemberAddResponse { header, member, members } = session.connect().await?.call(request).await?;
+    let MemberAddResponse { header, member, members } = session.call(request).await?;
     let added = member.unwrap_or_default();
     let change = MemberChange {
         done: if added.is_learner { "added as learner to" } else { "added to" },
@@ -182,7 +176,7 @@ fn environment(name: &str, peer_urls: &str, change: &MemberChange) -> String {
         ("INITIAL_ADVERTISE_PEER_URLS", peer_urls),
         ("INITIAL_CLUSTER_STATE", "existing"),
     ];
-    let lines = variables.map(|(variable, value)| format!("ETCD_{variable}={}\n", go::quote(value.as_bytes())));
+    let lines = variables.map(|(variable, value)| format!("ETCD_{variable}={}\n", go::quote(value)));
     format!("\n{}", lines.concat())
 }
 
@@ -198,13 +192,12 @@ fn urls(peer_urls: &str) -> Result<Vec<String>> {
         return Err(Failure::args("member peer urls not provided"));
     }
     let urls: Vec<String> = peer_urls.split(',').map(str::to_owned).collect();
-    urls.iter()
-        .try_for_each(|url| check(url.trim()).map_err(|fault| Failure::new(Exit::Error, format!("{fault}: {url}"))))?;
+    urls.iter().try_for_each(|url| check(url.trim()).map_err(|fault| Failure::error(format!("{fault}: {url}"))))?;
     Ok(urls)
 }
 
 /// Validates a peer URL on the client, like etcd's clients.
-fn check(url: &str) -> std::result::Result<(), &'static str> {
+fn check(url: &str) -> Result<(), &'static str> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (address, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let after_host = address.rfind(']').map_or(address, |end| &address[end..]);

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use stentor_client::request::WatchBuilder;
 use stentor_client::txn::{Op, delete, put};
 use stentor_client::{Batch, Client, Error, ErrorKind, EventKind, KeyRange, Result, Revision, WatchItem};
@@ -71,6 +71,7 @@ impl<'a> Mirror<'a> {
         loop {
             let gap = self.follow(watch).await?;
             eprintln!("some changes are no longer available ({gap}); listing all keys again");
+            // While it is listed, the copy mixes two revisions, so an interrupted run must not suggest a `--rev`.
             self.seen = Revision::ZERO;
             watch = self.list().await?;
         }
@@ -124,6 +125,7 @@ impl<'a> Mirror<'a> {
             let changes = self.copied.differing(&page?);
             self.write(&changes).await?;
         }
+        // Delete last: only the complete list shows which keys are gone.
         self.write(&self.copied.unlisted(pages.revision())).await?;
         self.seen = pages.revision();
         Ok(self.source.watch(self.range()).after(&pages))
@@ -162,6 +164,7 @@ impl<'a> Mirror<'a> {
                 changes.insert(key, Change { key: key.clone(), value, revision });
             }
             self.write(&changes.into_values().collect::<Vec<_>>()).await?;
+            // Only after the write, or a run that continues from `next` would skip this revision.
             self.seen = revision;
         }
         Ok(())
@@ -196,9 +199,7 @@ impl<'a> Mirror<'a> {
 impl Prefixes {
     fn step(&self, change: &Change) -> Op {
         let below = change.key.strip_prefix(&self.source[..]).unwrap_or(&change.key);
-        let mut key = BytesMut::with_capacity(self.destination.len() + below.len());
-        key.put_slice(&self.destination);
-        key.put_slice(below);
+        let key = [&self.destination, below].concat();
         match &change.value {
             Some(value) => put(key, value.clone()).into(),
             None => delete(key).into(),

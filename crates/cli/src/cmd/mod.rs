@@ -12,19 +12,19 @@ pub(crate) mod diff;
 pub(crate) mod doctor;
 pub(crate) mod elect;
 pub(crate) mod endpoint;
-pub(crate) mod exec;
+mod exec;
 pub(crate) mod get;
 mod get_at;
 mod health;
 pub(crate) mod history;
 pub(crate) mod lease;
-pub(crate) mod lease_holder;
+mod lease_holder;
 pub(crate) mod lock;
 pub(crate) mod log;
 pub(crate) mod ls;
 pub(crate) mod make_mirror;
 pub(crate) mod member;
-pub(crate) mod mirror;
+mod mirror;
 pub(crate) mod move_leader;
 pub(crate) mod put;
 pub(crate) mod relay;
@@ -35,49 +35,63 @@ mod selection;
 pub(crate) mod snapshot;
 pub(crate) mod top;
 pub(crate) mod txn;
-pub(crate) mod txn_grammar;
+mod txn_grammar;
 pub(crate) mod undo;
 pub(crate) mod user;
-pub(crate) mod version;
 pub(crate) mod watch;
-pub(crate) mod watch_interactive;
+mod watch_interactive;
 mod watch_since;
-pub(crate) mod watcher;
+mod watcher;
 pub(crate) mod watchers;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use stentor_client::raw::{Client, Error, Unary};
-use stentor_proto::etcdserverpb::MemberListRequest;
+use stentor_client::raw::{self, Client, Error, Unary};
+use stentor_proto::etcdserverpb::{Member, MemberListRequest};
 use stentor_proto::{EtcdError, KeyRange, RangeEnd};
 
 use crate::args::Command;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, text};
 use crate::session::Session;
 use crate::{escape, go};
 
 /// gRPC status code of a method that the server doesn't implement.
 const UNIMPLEMENTED: i32 = 12;
 
-/// Executes a command. Each has its own box, since one future that contains them all is very slow to optimise.
-pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Result<()>> {
+/// Executes a command.
+pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
+    let advice = needed_permission(&command);
+    let mut result = start(command, session).await;
+    if let (Some(advice), Err(Failure { message: Some(message), .. })) = (advice, &mut result)
+        && message.contains(EtcdError::PermissionDenied.text())
+    {
+        let user = escape::shell(session.user().unwrap_or("NAME").as_bytes());
+        let list = session.command(&format!("user get {user} --detail"));
+        *message += &format!("\n{advice} To see your permissions:\n  {list}");
+    }
+    result
+}
+
+/// Starts a command. Each has its own box, since one future that contains them all is very slow to optimise.
+fn start(command: Command, session: &Session) -> LocalBoxFuture<'_, Result<()>> {
     match command {
         Command::Get(args) => Box::pin(args.run(session)),
-        Command::Ls(args) => explain_denial(Box::pin(args.run(session)), READS, session),
+        Command::Ls(args) => Box::pin(args.run(session)),
         Command::Put(args) => Box::pin(args.run(session)),
         Command::Del(args) => Box::pin(args.run(session)),
         Command::Txn(args) => Box::pin(args.run(session)),
         Command::Watch(args) => Box::pin(args.run(session)),
-        Command::History(args) => explain_denial(Box::pin(args.run(session)), READS, session),
-        Command::Diff(args) => explain_denial(Box::pin(args.run(session)), READS, session),
-        Command::Undo(args) => explain_denial(Box::pin(args.run(session)), RESTORES, session),
-        Command::RestoreKeys(args) => explain_denial(Box::pin(args.run(session)), RESTORES, session),
+        Command::History(args) => Box::pin(args.run(session)),
+        Command::Diff(args) => Box::pin(args.run(session)),
+        Command::Undo(args) => Box::pin(args.run(session)),
+        Command::RestoreKeys(args) => Box::pin(args.run(session)),
         Command::Search(args) => Box::pin(args.run(session)),
-        Command::Top(args) => explain_denial(Box::pin(args.run(session)), NEEDS_ROOT, session),
-        Command::Watchers(args) => explain_denial(Box::pin(args.run(session)), NEEDS_ROOT, session),
+        Command::Top(args) => Box::pin(args.run(session)),
+        Command::Watchers(args) => Box::pin(args.run(session)),
         Command::Relay(args) => Box::pin(args.run(session)),
         Command::Compaction(args) => Box::pin(args.run(session)),
         Command::Lease(args) => Box::pin(args.run(session)),
@@ -97,35 +111,33 @@ pub(crate) fn run(command: Command, session: &Session) -> LocalBoxFuture<'_, Res
         Command::User(args) => Box::pin(args.run(session)),
         Command::Role(args) => Box::pin(args.run(session)),
         Command::Cert(args) => Box::pin(async { args.run() }),
-        Command::Options => Box::pin(async { crate::args::show_options() }),
         Command::Check(args) => Box::pin(args.run(session)),
-        Command::Version(_) => Box::pin(async { version::run() }),
-        Command::Completion(args) => Box::pin(async { args.run() }),
+        Command::Options | Command::Version { .. } | Command::Completion(_) => unreachable!("runs without a session"),
     }
 }
 
-const READS: &str = "This needs permission to read the whole range. Name a key or a prefix that you may read.";
-const RESTORES: &str = "This needs permission to read the whole range, and to write the keys that differ. Name a key or \
-                        a prefix for which you have both.";
-const NEEDS_ROOT: &str = "This needs a user with the role root.";
-
-/// Adds advice if the server denies permission. Only for commands that etcdctl lacks, since it changes the message.
-fn explain_denial<'a>(
-    command: LocalBoxFuture<'a, Result<()>>,
-    advice: &'static str,
-    session: &'a Session,
-) -> LocalBoxFuture<'a, Result<()>> {
-    Box::pin(async move {
-        let mut result = command.await;
-        if let Err(Failure { message: Some(message), .. }) = &mut result
-            && message.contains(EtcdError::PermissionDenied.text())
-        {
-            let user = escape::shell(session.user().unwrap_or("NAME").as_bytes());
-            let list = session.command(&format!("user get {user} --detail"));
-            *message += &format!("\n{advice} To see your permissions:\n  {list}");
+/// Returns advice for the case that the server denies permission. Only for commands that etcdctl lacks, since it changes
+/// the message.
+fn needed_permission(command: &Command) -> Option<&'static str> {
+    Some(match command {
+        Command::Ls(_) | Command::History(_) | Command::Diff(_) => {
+            "This needs permission to read the whole range. Name a key or a prefix that you may read."
         }
-        result
+        Command::Undo(_) | Command::RestoreKeys(_) => {
+            "This needs permission to read the whole range, and to write the keys that differ. Name a key or a prefix \
+             for which you have both."
+        }
+        Command::Top(_) | Command::Watchers(_) => "This needs a user with the role root.",
+        _ => return None,
     })
+}
+
+/// Converts the error of a call that only Stentor has. `message` is for other servers.
+fn only_stentor(error: Error, message: &str) -> Failure {
+    match error {
+        Error::Server { code: UNIMPLEMENTED, .. } => Failure::unsupported(message),
+        other => other.into(),
+    }
 }
 
 /// Returns the bytes of an argument, which may be invalid UTF-8.
@@ -173,10 +185,7 @@ fn linearizable(consistency: &str) -> Result<bool> {
     match consistency {
         "l" => Ok(true),
         "s" => Ok(false),
-        other => Err(Failure::new(
-            crate::failure::Exit::BadFeature,
-            format!("unknown consistency flag {}", go::quote(other.as_bytes())),
-        )),
+        other => Err(Failure::unsupported(format!("unknown consistency flag {}", go::quote(other)))),
     }
 }
 
@@ -230,52 +239,49 @@ fn refuse_with(flag: &str, others: &[(&str, bool)]) -> Result<()> {
 
 /// Returns the endpoints to query individually: the given ones, or with `--cluster` the endpoints of all members.
 async fn all_endpoints(session: &Session, cluster: bool) -> Result<Vec<String>> {
-    if session.endpoints.is_empty() {
-        return Err(Error::NoEndpoint.into());
-    }
+    let given = session.given_endpoints()?;
     if !cluster {
-        return Ok(session.endpoints.clone());
+        return Ok(given.to_vec());
     }
-    let fetch = async {
-        let client = session.connect_to(&session.endpoints).await?;
-        client.call(MemberListRequest { linearizable: true }).await
-    };
-    let members = fetch.await.map_err(|e| {
-        let cause = crate::failure::text(&e);
-        Failure::new(
-            crate::failure::Exit::Error,
-            format!("failed to fetch endpoints from etcd cluster member list: {cause}"),
-        )
+    let list = session.call(MemberListRequest { linearizable: true }).await.map_err(|error| {
+        Failure::error(format!("failed to fetch endpoints from etcd cluster member list: {}", text(&error)))
     })?;
-    Ok(members.members.into_iter().flat_map(|m| m.client_ur_ls).collect())
+    Ok(client_urls(list.members))
+}
+
+fn client_urls(members: Vec<Member>) -> Vec<String> {
+    members.into_iter().flat_map(|member| member.client_ur_ls).collect()
+}
+
+/// Returns the members that a given endpoint knows by itself, if one answers within `limit`.
+async fn known_members(session: &Session, limit: Duration) -> Option<Vec<Member>> {
+    let ask =
+        async { session.connect_once(&session.endpoints).await?.call(MemberListRequest { linearizable: false }).await };
+    Some(tokio::time::timeout(limit, ask).await.ok()?.ok()?.members)
 }
 
 /// Tells a person if a command without `--cluster` has left out members.
 async fn mention_other_members(session: &Session) {
-    if !crate::print::is_for_people() {
-        return;
-    }
-    let ask =
-        async { session.connect_once(&session.endpoints).await?.call(MemberListRequest { linearizable: false }).await };
-    if let Ok(Ok(list)) = tokio::time::timeout(std::time::Duration::from_secs(1), ask).await
-        && list.members.len() > session.endpoints.len()
+    if crate::print::is_for_people()
+        && let Some(members) = known_members(session, Duration::from_secs(1)).await
+        && members.len() > session.endpoints.len()
     {
-        eprintln!("The cluster has {} members. --cluster includes all of them.", list.members.len());
+        eprintln!("The cluster has {} members. --cluster includes all of them.", members.len());
     }
 }
 
 /// Sends a request to exactly this endpoint.
-async fn call_one<Q: Unary>(session: &Session, endpoint: &str, request: Q) -> stentor_client::raw::Result<Q::Answer> {
+async fn call_one<Q: Unary>(session: &Session, endpoint: &str, request: Q) -> raw::Result<Q::Answer> {
     connect_one(session, endpoint).await?.call(request).await
 }
 
-/// Like [`reach_one`], but reports an unreachable server as [`Session::connect_to`] does.
-async fn connect_one(session: &Session, endpoint: &str) -> stentor_client::raw::Result<Client> {
+/// Like [`reach_one`], but reports an unreachable server as [`Session::connect`] does.
+async fn connect_one(session: &Session, endpoint: &str) -> raw::Result<Client> {
     reach_one(session, endpoint).await.map_err(crate::session::as_timeout)
 }
 
 /// Connects to exactly this endpoint. If it is a learner, which refuses logins, logs in at another one.
-async fn reach_one(session: &Session, endpoint: &str) -> stentor_client::raw::Result<Client> {
+async fn reach_one(session: &Session, endpoint: &str) -> raw::Result<Client> {
     let endpoint = [endpoint.to_owned()];
     match session.reach(&endpoint).await {
         Err(Error::Etcd(EtcdError::NotSupportedForLearner)) => {

@@ -3,7 +3,7 @@ use futures::stream::FuturesUnordered;
 use stentor_client::raw::{Client, Error};
 use stentor_proto::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 
-use super::{all_endpoints, connect_one};
+use super::connect_one;
 use crate::failure::{Failure, Result};
 use crate::go;
 use crate::print::{Format, show};
@@ -45,7 +45,7 @@ async fn leader(session: &Session) -> Result<(u64, Client)> {
         let id = status.header.unwrap_or_default().member_id;
         Ok::<_, Error>((status.leader == id).then_some((id, client)))
     };
-    let endpoints = all_endpoints(session, false).await?;
+    let endpoints = session.given_endpoints()?;
     let mut answers: FuturesUnordered<_> = endpoints.iter().cloned().map(ask).collect();
     let mut failure = None;
     while let Some(answer) = answers.next().await {

@@ -64,7 +64,7 @@ impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Table)?;
         let request = self.request(std::io::stdin().lock())?;
-        let response = session.connect().await?.call(request).await?;
+        let response = session.call(request).await?;
         show(session.printer.put(&response))
     }
 }

@@ -1,21 +1,15 @@
 use stentor_client::raw::Error;
 use stentor_proto::relaypb::{self, DetachRequest, PromoteRequest};
 
-use super::{UNIMPLEMENTED, all_endpoints, connect_one};
-use crate::failure::{Exit, Failure, Result};
+use super::{UNIMPLEMENTED, call_one};
+use crate::failure::{Failure, Result};
 use crate::print::show;
 use crate::progress::waiting;
 use crate::session::Session;
 
 /// Inspect a relay of another cluster, or let it take over
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Show the source, the lag and the watchers of each endpoint
     Status,
     /// Make the source refuse writes, and continue its history in the relay
@@ -38,10 +32,10 @@ enum Command {
     },
 }
 
-impl Args {
+impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.require_simple_or_json()?;
-        match self.command {
+        match self {
             Command::Status => status(session).await,
             Command::Promote { dry_run, force, lease_ttl } => {
                 let request = PromoteRequest { dry_run, force, lease_ttl_seconds: lease_ttl.into() };
@@ -61,9 +55,9 @@ impl Args {
 /// Prints the status of all endpoints that answer. Fails afterwards if one didn't.
 async fn status(session: &Session) -> Result<()> {
     let (mut answers, mut result) = (Vec::new(), Ok(()));
-    for endpoint in all_endpoints(session, false).await? {
-        match async { connect_one(session, &endpoint).await?.call(relaypb::StatusRequest {}).await }.await {
-            Ok(status) => answers.push((endpoint, status)),
+    for endpoint in session.given_endpoints()? {
+        match call_one(session, endpoint, relaypb::StatusRequest {}).await {
+            Ok(status) => answers.push((endpoint.clone(), status)),
             Err(error) => result = result.and(Err(explain(error).within(&format!("no status from {endpoint}")))),
         }
     }
@@ -74,9 +68,9 @@ async fn status(session: &Session) -> Result<()> {
 fn explain(error: Error) -> Failure {
     match error {
         Error::Server { code: UNIMPLEMENTED, .. } => {
-            Failure::new(Exit::BadFeature, "this server is not Stentor: use the endpoint of a `stentor relay`")
+            Failure::unsupported("this server is not Stentor: use the endpoint of a `stentor relay`")
         }
-        Error::Server { message, .. } => Failure::new(Exit::Error, message),
+        Error::Server { message, .. } => Failure::error(message),
         other => other.into(),
     }
 }

@@ -15,14 +15,8 @@ use crate::print::{Format, range_text, show};
 use crate::session::Session;
 
 /// Manage roles and their permissions
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Add a role, without permissions
     Add {
         /// Name of the role
@@ -71,7 +65,7 @@ Examples:
 }
 
 #[derive(Debug, clap::Args)]
-struct Range {
+pub(crate) struct Range {
     /// Use all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
@@ -80,40 +74,40 @@ struct Range {
     from_key: bool,
 }
 
-impl Args {
+impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Table)?;
         let printer = &session.printer;
-        match self.command {
+        let (header, done) = match self {
             Command::Add { name } => {
                 let name = only(name, "role add", "role name")?;
-                let done = format!("Role {name} created");
-                show(printer.change(session.connect().await?.call(AuthRoleAddRequest { name }).await?.header, done))
+                let done = format!("Role {name} created").into_bytes();
+                (session.call(AuthRoleAddRequest { name }).await?.header, done)
             }
             Command::Delete { name } => {
                 let role = only(name, "role delete", "role name")?;
-                let done = format!("Role {role} deleted");
-                show(printer.change(session.connect().await?.call(AuthRoleDeleteRequest { role }).await?.header, done))
+                let done = format!("Role {role} deleted").into_bytes();
+                (session.call(AuthRoleDeleteRequest { role }).await?.header, done)
             }
             Command::Get { name } => {
                 let role = only(name, "role get", "role name")?;
                 let request = AuthRoleGetRequest { role: role.clone() };
-                show(printer.role(&role, &session.connect().await?.call(request).await?))
+                return show(printer.role(&role, &session.call(request).await?));
             }
             Command::List { arguments } => {
                 if !arguments.is_empty() {
                     return Err(Failure::args("role list command requires no arguments"));
                 }
-                show(printer.roles(&session.connect().await?.call(AuthRoleListRequest {}).await?))
+                return show(printer.roles(&session.call(AuthRoleListRequest {}).await?));
             }
             Command::GrantPermission { role_type_and_keys, range } => {
                 let [role, access, keys @ ..] = role_type_and_keys.as_slice() else { return Err(grant_usage()) };
                 let (name, perm_type) = (text(role), access_type(&text(access))?);
                 let (key, range_end) = range.of(keys)?.ok_or_else(grant_usage)?.to_wire();
                 let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
-                let done = format!("Role {name} updated");
+                let done = format!("Role {name} updated").into_bytes();
                 let request = AuthRoleGrantPermissionRequest { name, perm };
-                show(printer.change(session.connect().await?.call(request).await?.header, done))
+                (session.call(request).await?.header, done)
             }
             Command::RevokePermission { role_and_keys, range } => {
                 let usage = || {
@@ -132,9 +126,10 @@ impl Args {
                 ]
                 .concat();
                 let request = AuthRoleRevokePermissionRequest { role, key, range_end };
-                show(printer.change(session.connect().await?.call(request).await?.header, done))
+                (session.call(request).await?.header, done)
             }
-        }
+        };
+        show(printer.change(header, done))
     }
 }
 

@@ -8,7 +8,7 @@ use stentor_proto::KeyRange;
 use stentor_proto::historypb::{self, SearchRequest, SearchResponse, moment::At};
 
 use super::lease_holder::Interrupts;
-use super::{UNIMPLEMENTED, bytes};
+use super::{bytes, only_stentor};
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{Format, search_json, show};
 use crate::session::Session;
@@ -130,25 +130,18 @@ impl Args {
 
     /// Returns the command line that continues this search at a key.
     fn command(&self, revision: i64, start: &Bytes, session: &Session) -> String {
-        let mut words = vec!["stentorctl".to_owned()];
-        words.extend(session.connection_flags.iter().map(|flag| escape::shell(flag.as_bytes())));
-        words.push(format!("search --at {revision} --start={}", escape::shell(start)));
+        let mut words = vec![format!("search --at {revision} --start={}", escape::shell(start))];
         words.extend((self.limit > 0).then(|| format!("--limit {}", self.limit)));
         words.extend(self.values.then(|| "--values".to_owned()));
         words.extend(self.match_case.then(|| "--match-case".to_owned()));
         let arguments = || [&self.text].into_iter().chain(&self.within).map(|argument| argument.as_bytes());
         words.extend(arguments().any(|argument| argument.starts_with(b"-")).then(|| "--".to_owned()));
         words.extend(arguments().map(escape::shell));
-        words.join(" ")
+        session.command(&words.join(" "))
     }
 }
 
 /// Explains that etcd doesn't support this call.
 fn explain(error: Error) -> Failure {
-    match error {
-        Error::Server { code: UNIMPLEMENTED, .. } => {
-            Failure::new(Exit::BadFeature, "this server can't search: only Stentor can")
-        }
-        other => other.into(),
-    }
+    only_stentor(error, "this server can't search: only Stentor can")
 }

@@ -14,8 +14,7 @@ pub(super) struct Selection {
     #[arg(id = "KEY")]
     key: Option<OsString>,
     /// Include all keys with the prefix KEY [default: true if KEY ends with a slash]
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
-    #[arg(value_parser = go::parse_bool)]
+    #[arg(long, value_name = "BOOL", value_parser = go::parse_bool)]
     prefix: Option<bool>,
 }
 

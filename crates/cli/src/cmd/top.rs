@@ -7,8 +7,8 @@ use stentor_proto::etcdserverpb::StatusRequest;
 use stentor_proto::introspectionpb::top_request::Order;
 use stentor_proto::introspectionpb::{TopRequest, TopResponse};
 
-use super::{UNIMPLEMENTED, Within};
-use crate::failure::{Exit, Failure, Result};
+use super::{Within, only_stentor};
+use crate::failure::{Failure, Result};
 use crate::print::{Format, show};
 use crate::progress::waiting;
 use crate::screen::redraw_text;
@@ -127,10 +127,5 @@ impl Args {
 
 /// Explains that etcd doesn't support this call.
 fn explain(error: Error) -> Failure {
-    match error {
-        Error::Server { code: UNIMPLEMENTED, .. } => {
-            Failure::new(Exit::BadFeature, "this server can't list its largest prefixes: only Stentor can")
-        }
-        other => other.into(),
-    }
+    only_stentor(error, "this server can't list its largest prefixes: only Stentor can")
 }

@@ -1,7 +1,7 @@
 //! Parser for transactions: comparisons, then two lists of operations, each terminated by an empty line.
 
 use std::ffi::OsString;
-use std::io::{BufRead, Read};
+use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
@@ -48,7 +48,7 @@ fn block<R: BufRead, T>(input: &mut R, mut item: impl FnMut(&str, &mut R) -> Res
 }
 
 /// Reads a line without its end. An incomplete line counts as the end of the input.
-pub(crate) fn line(input: &mut impl BufRead) -> Result<String> {
+fn line(input: &mut impl BufRead) -> Result<String> {
     let mut line = Vec::new();
     input.read_until(b'\n', &mut line).map_err(Failure::input)?;
     if line.pop() != Some(b'\n') {
@@ -129,7 +129,7 @@ fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
     })?;
     let request = match operation {
         Operation::Get(get) => Request::RequestRange(get.request()?),
-        Operation::Put(put) => Request::RequestPut(put.request(input as &mut dyn Read)?),
+        Operation::Put(put) => Request::RequestPut(put.request(input)?),
         Operation::Del(del) => Request::RequestDeleteRange(del.request()?),
     };
     Ok(RequestOp { request: Some(request) })
@@ -139,48 +139,29 @@ fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
 /// Drops a quote that is not closed.
 pub(crate) fn words(line: &str) -> Result<Vec<OsString>> {
     let mut words = Vec::new();
-    let mut rest = line;
+    let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
-        if first.is_whitespace() {
-            rest = &rest[first.len_utf8()..];
-            continue;
-        }
-        let length = match first {
-            '"' => closing_quote(rest),
-            '\'' => rest[1..].find('\'').map(|at| at + 2),
-            _ => Some(rest.find(char::is_whitespace).unwrap_or(rest.len())),
-        };
-        let Some(length) = length else {
-            rest = &rest[1..];
-            continue;
-        };
-        let (word, after) = rest.split_at(length);
-        words.push(match first {
-            '"' => {
-                let (value, _) =
-                    go::unquote(word).ok_or_else(|| Failure::input("invalid escape sequence in a quoted string"))?;
-                OsString::from_vec(value)
+        let word = match first {
+            '"' if is_closed(rest) => {
+                Some(go::unquote(rest).ok_or_else(|| Failure::input("invalid escape sequence in a quoted string"))?)
             }
-            '\'' => OsString::from(&word[1..length - 1]),
-            _ => OsString::from(word),
-        });
-        rest = after;
+            '"' => None,
+            '\'' => rest[1..].split_once('\'').map(|(word, after)| (word.into(), after)),
+            _ => {
+                let (word, after) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+                Some((word.into(), after))
+            }
+        };
+        let (word, after) = word.unzip();
+        words.extend(word.map(OsString::from_vec));
+        rest = after.unwrap_or_else(|| &rest[1..]).trim_start();
     }
     Ok(words)
 }
 
-/// Returns the length of the double-quoted string at the start of `text`.
-fn closing_quote(text: &str) -> Option<usize> {
-    let mut escaped = false;
-    for (at, c) in text.char_indices().skip(1) {
-        match c {
-            _ if escaped => escaped = false,
-            '\\' => escaped = true,
-            '"' => return Some(at + 1),
-            _ => {}
-        }
-    }
-    None
+/// Returns whether the double quote at the start of `text` is followed by another one that isn't escaped.
+fn is_closed(text: &str) -> bool {
+    text[1..].replace(r"\\", "").replace(r#"\""#, "").contains('"')
 }
 
 #[cfg(test)]

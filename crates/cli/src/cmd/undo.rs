@@ -7,7 +7,7 @@ use stentor_client::{KeyRange, Revision};
 use super::bytes;
 use super::restore_keys::{Execution, count};
 use super::selection::Selection;
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::print::{Format, origin, show};
 use crate::progress::waiting;
 use crate::session::Session;
@@ -46,7 +46,7 @@ impl Args {
         let (Some(first), Some(last)) = (made.first(), made.last()) else {
             let message =
                 format!("revision {revision} has changed none of these keys: `history` lists those that have");
-            return Err(Failure::new(Exit::Error, message));
+            return Err(Failure::error(message));
         };
         let range = KeyRange::interval(first.key(), [&last.key()[..], b"\0"].concat());
         let made_by_key: BTreeMap<_, _> = made.iter().map(|made| (made.key(), made)).collect();
@@ -106,5 +106,5 @@ fn overtaken(change: &Difference, revision: Revision, session: &Session) -> Fail
          {restore}",
         session.printer.key(change.key())
     );
-    Failure::new(Exit::Error, message)
+    Failure::error(message)
 }

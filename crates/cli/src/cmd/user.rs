@@ -11,14 +11,8 @@ use crate::print::{Format, show};
 use crate::session::Session;
 
 /// Manage users and their roles
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Add a user
     #[command(after_help = "\
 Asks for the password, unless it is given in another way. Other users of this machine can see the arguments of a
@@ -34,10 +28,10 @@ Examples:
         name: Vec<String>,
         /// Ask twice for the password. If false, read one line from standard input
         #[arg(long, value_name = "BOOL", default_value = "true", value_parser = crate::go::parse_bool,
-            num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set)]
+            action = clap::ArgAction::Set)]
         interactive: bool,
         /// Password of the new user
-        #[arg(long, value_name = "PASSWORD", default_value = "", hide_default_value = true)]
+        #[arg(long, value_name = "PASSWORD", default_value = "")]
         new_user_password: String,
         /// Accept only client certificates, with the user's name as common name
         #[arg(long)]
@@ -78,7 +72,7 @@ Examples:
         name: Vec<String>,
         /// Ask twice for the password. If false, read one line from standard input
         #[arg(long, value_name = "BOOL", default_value = "true", value_parser = crate::go::parse_bool,
-            num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set)]
+            action = clap::ArgAction::Set)]
         interactive: bool,
     },
     /// Grant a role to a user
@@ -97,48 +91,49 @@ Examples:
     },
 }
 
-impl Args {
+impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Table)?;
         let printer = &session.printer;
-        match self.command {
+        let (header, done) = match self {
             Command::Add { name, interactive, new_user_password, no_password } => {
                 let name = only(name, "user add", "user name")?;
                 let request = new_user(name, no_password, new_user_password, interactive)?;
                 let done = format!("User {} created", request.name);
-                show(printer.change(session.connect().await?.call(request).await?.header, done))
+                (session.call(request).await?.header, done)
             }
             Command::Delete { name } => {
                 let name = only(name, "user delete", "user name")?;
                 let done = format!("User {name} deleted");
-                show(printer.change(session.connect().await?.call(AuthUserDeleteRequest { name }).await?.header, done))
+                (session.call(AuthUserDeleteRequest { name }).await?.header, done)
             }
-            Command::Get { name, detail } => get(only(name, "user get", "user name")?, detail, session).await,
+            Command::Get { name, detail } => return get(only(name, "user get", "user name")?, detail, session).await,
             Command::List { arguments } => {
                 if !arguments.is_empty() {
                     return Err(Failure::args("user list command requires no arguments"));
                 }
-                show(printer.users(&session.connect().await?.call(AuthUserListRequest {}).await?))
+                return show(printer.users(&session.call(AuthUserListRequest {}).await?));
             }
             Command::Passwd { name, interactive } => {
                 let name = only(name, "user passwd", "user name")?;
                 let password = password::ask_new(&name, interactive)?;
                 let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                show(printer.change(session.connect().await?.call(request).await?.header, "Password updated"))
+                (session.call(request).await?.header, "Password updated".to_owned())
             }
             Command::GrantRole { user_and_role } => {
                 let [user, role] = pair(user_and_role, "user grant command")?;
                 let done = format!("Role {role} is granted to user {user}");
                 let request = AuthUserGrantRoleRequest { user, role };
-                show(printer.change(session.connect().await?.call(request).await?.header, done))
+                (session.call(request).await?.header, done)
             }
             Command::RevokeRole { user_and_role } => {
                 let [name, role] = pair(user_and_role, "user revoke-role")?;
                 let done = format!("Role {role} is revoked from user {name}");
                 let request = AuthUserRevokeRoleRequest { name, role };
-                show(printer.change(session.connect().await?.call(request).await?.header, done))
+                (session.call(request).await?.header, done)
             }
-        }
+        };
+        show(printer.change(header, done))
     }
 }
 

@@ -5,9 +5,9 @@ use stentor_client::history::Moment;
 use tokio::sync::mpsc;
 
 use super::exec::Exec;
-use super::watcher::{self, Watcher};
+use super::watcher::Watcher;
 use super::{ADD_PREFIX, bytes, client_range, key_range, lacks_prefix, refuse_with, watch_interactive};
-use crate::failure::{Failure, Result};
+use crate::failure::{Exit, Failure, Result};
 use crate::flags::int;
 use crate::moment;
 use crate::print::{Format, hint};
@@ -59,36 +59,24 @@ pub(crate) struct Args {
     exec: Vec<OsString>,
 }
 
-/// Keys given by environment variables.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct EnvKeys {
-    pub(crate) key: Option<OsString>,
-    pub(crate) range_end: Option<OsString>,
-}
-
-impl EnvKeys {
-    fn read() -> EnvKeys {
-        let get = |name| std::env::var_os(name).filter(|v| !v.is_empty());
-        EnvKeys { key: get("ETCDCTL_WATCH_KEY"), range_end: get("ETCDCTL_WATCH_RANGE_END") }
-    }
+/// Returns the key that environment variables name, if any, and then its range end.
+fn keys_from_environment() -> Vec<OsString> {
+    let get = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    ["ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END"].into_iter().map_while(get).collect()
 }
 
 impl Args {
     /// Creates the watch for these arguments. Uses the environment's keys if the arguments contain none.
-    pub(crate) fn watcher(self, env: &EnvKeys) -> Result<Watcher> {
+    pub(crate) fn watcher(self, env: &[OsString]) -> Result<Watcher> {
         if self.since.is_some() {
             refuse_with("--since", &[("--rev", self.rev != 0), ("--progress-notify", self.progress_notify)])?;
         }
-        let mut keys = self.key_and_end;
-        if env.key.is_some() {
-            if !keys.is_empty() {
-                return Err(Failure::args("bad number of arguments (found conflicting environment key)"));
-            }
-            keys.extend(env.key.clone());
-            keys.extend(env.range_end.clone());
-        }
+        let keys = match (&self.key_and_end[..], env) {
+            (keys, []) | ([], keys) => keys,
+            _ => return Err(Failure::args("bad number of arguments (found conflicting environment key)")),
+        };
         let prefix = self.prefix || (keys.is_empty() && !self.from_key);
-        let (key, end) = match keys.as_slice() {
+        let (key, end) = match keys {
             [] if self.prefix || self.from_key || self.since.is_some() => (Bytes::new(), None),
             [key] => (bytes(key), None),
             [_, _] if self.prefix => return Err(Failure::args("`range_end` and `--prefix` are mutually exclusive")),
@@ -113,13 +101,13 @@ impl Args {
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Table)?;
-        let env = EnvKeys::read();
+        let env = keys_from_environment();
         if self.interactive {
             refuse_with("--interactive", &[("--since", self.since.is_some())])?;
             return watch_interactive::run(session, &env).await;
         }
         let (_progress, asked) = mpsc::channel(1);
         self.watcher(&env)?.run(&session.client_reporting_outages()?, session, asked).await?;
-        Err(watcher::canceled())
+        Err(Failure::new(Exit::Interrupted, "watch is canceled by the server"))
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::txn_grammar::words;
-use super::watch::{Args, EnvKeys};
+use super::watch::Args;
 use crate::args::{Place, help_or_failure};
 use crate::failure::{Exit, Failure, Result};
 use crate::flags::like_go;
@@ -22,7 +22,7 @@ enum Line {
 }
 
 /// Reads lines while the watches run. The end of the input is an error, as in etcdctl.
-pub(crate) async fn run(session: &Session, env: &EnvKeys) -> Result<()> {
+pub(crate) async fn run(session: &Session, env: &[OsString]) -> Result<()> {
     let client = session.client_reporting_outages()?;
     let (send, mut lines) = mpsc::channel(1);
     std::thread::spawn(move || read_lines(&send));
@@ -32,7 +32,7 @@ pub(crate) async fn run(session: &Session, env: &EnvKeys) -> Result<()> {
         let text = tokio::select! {
             line = lines.recv() => line,
             Some(ended) = watches.join_next() => {
-                ended.unwrap_or_else(|e| Err(Failure::new(Exit::Error, e)))?;
+                ended.unwrap_or_else(|e| Err(Failure::error(e)))?;
                 continue;
             }
         };
@@ -72,12 +72,12 @@ fn read_lines(send: &mpsc::Sender<String>) {
 }
 
 /// Parses a line. The inner error describes an invalid line, after which reading continues.
-fn read(line: &str, env: &EnvKeys) -> Result<std::result::Result<Line, String>> {
+fn read(line: &str, env: &[OsString]) -> Result<Result<Line, String>> {
     let words = words(line)?;
     Ok(match words.first().and_then(|w| w.to_str()) {
         None => Err(format!("Invalid command: {line} (watch and progress supported)")),
         Some("progress") => Ok(Line::Progress),
-        Some("watch") if words.len() < 2 && env.key.is_none() => {
+        Some("watch") if words.len() < 2 && env.is_empty() => {
             Err(format!("Invalid command {line} (command type or key is not provided)"))
         }
         Some("watch") => Ok(Line::Watch(Box::new(parse(words)?))),
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn input_lines_are_parsed_like_etcdctl() {
-        let none = EnvKeys::default();
+        let none = [];
         assert!(matches!(read("progress", &none), Ok(Ok(Line::Progress))));
         assert!(matches!(read("watch 'a b' --rev 3 -- echo x", &none), Ok(Ok(Line::Watch(_)))));
         let complaint = |line| read(line, &none).unwrap().unwrap_err();
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn the_environment_names_keys_where_the_line_names_none() {
-        let env = EnvKeys { key: Some("k".into()), range_end: Some("m".into()) };
+        let env = ["k".into(), "m".into()];
         let Ok(Ok(Line::Watch(args))) = read("watch", &env) else { panic!("no watch") };
         let watcher = args.watcher(&env).unwrap();
         assert_eq!(watcher.range, stentor_client::KeyRange::interval("k", "m"));

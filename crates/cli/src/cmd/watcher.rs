@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::exec::Exec;
 use super::watch_since;
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::Result;
 use crate::print::show;
 use crate::session::Session;
 
@@ -127,11 +127,6 @@ fn show_refusal(response: &WatchResponse, session: &Session) -> Result<()> {
     };
     eprintln!("watch was canceled ({reason})");
     show(session.printer.watch(response))
-}
-
-/// Returns the error for a watch cancelled by the server.
-pub(crate) fn canceled() -> Failure {
-    Failure::new(Exit::Interrupted, "watch is canceled by the server")
 }
 
 #[cfg(test)]

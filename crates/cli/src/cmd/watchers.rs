@@ -4,11 +4,11 @@ use std::time::Duration;
 use console::Term;
 use stentor_client::raw::{Client, Error};
 use stentor_proto::introspectionpb::watchers_request::Order as WireOrder;
-use stentor_proto::introspectionpb::{WatcherState, WatchersRequest, WatchersResponse};
+use stentor_proto::introspectionpb::{WatcherState, WatchersRequest};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{UNIMPLEMENTED, Within};
-use crate::failure::{Exit, Failure, Result};
+use super::{Within, only_stentor};
+use crate::failure::{Failure, Result};
 use crate::go;
 use crate::print::{Format, WatcherList, show};
 use crate::screen::redraw_text;
@@ -32,7 +32,7 @@ pub(crate) struct Args {
     within: Within,
     /// List only watchers in these states, separated by commas
     #[arg(long, value_delimiter = ',', value_enum)]
-    state: Vec<State>,
+    state: Vec<StateFilter>,
     /// Maximum number of rows; by default 100, or the height of the terminal with --follow
     #[arg(long, value_name = "ROWS")]
     limit: Option<u32>,
@@ -54,7 +54,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum State {
+enum StateFilter {
     /// Has received all events
     Synced,
     /// Catches up by reading history
@@ -86,15 +86,15 @@ impl Args {
         if self.follow {
             return self.follow(&client, session).await;
         }
-        let response = list_watchers(&client, self.request(None)).await?;
+        let response = client.call(self.request(None)).await.map_err(explain)?;
         show(session.printer.watchers(&WatcherList::first(response, self.streams)))
     }
 
     fn request(&self, fits: Option<u32>) -> WatchersRequest {
-        let state = |state: &State| match state {
-            State::Synced => WatcherState::Synced,
-            State::Unsynced => WatcherState::Unsynced,
-            State::Blocked => WatcherState::Blocked,
+        let state = |state: &StateFilter| match state {
+            StateFilter::Synced => WatcherState::Synced,
+            StateFilter::Unsynced => WatcherState::Unsynced,
+            StateFilter::Blocked => WatcherState::Blocked,
         };
         let order = match self.order {
             Order::Revisions => WireOrder::LagRevisions,
@@ -152,25 +152,19 @@ impl Args {
     }
 }
 
-async fn list_watchers(client: &Client, request: WatchersRequest) -> Result<WatchersResponse> {
-    client.call(request).await.map_err(explain)
-}
-
 /// Explains that etcd doesn't support this call.
 fn explain(error: Error) -> Failure {
-    match error {
-        Error::Server { code: UNIMPLEMENTED, .. } => Failure::new(
-            Exit::BadFeature,
-            "this server can't list its watchers: only Stentor can. etcd reports their number in its metrics \
-             etcd_debugging_mvcc_watcher_total and etcd_debugging_mvcc_slow_watcher_total",
-        ),
-        other => other.into(),
-    }
+    only_stentor(
+        error,
+        "this server can't list its watchers: only Stentor can. etcd reports their number in its metrics \
+         etcd_debugging_mvcc_watcher_total and etcd_debugging_mvcc_slow_watcher_total",
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Exit;
 
     #[test]
     fn an_etcd_server_is_distinguished_from_a_failure() {

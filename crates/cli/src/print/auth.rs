@@ -59,7 +59,7 @@ impl Printer {
 
 /// Returns a function that adds the header, and a list of names as one field.
 fn names(header: Option<ResponseHeader>, field: &str, names: &[String]) -> impl FnOnce(&mut Fields) {
-    let quoted: Vec<_> = names.iter().map(|name| go::quote(name.as_bytes())).collect();
+    let quoted: Vec<_> = names.iter().map(go::quote).collect();
     move |f| {
         f.header(header);
         f.field(field, quoted.join(" "));

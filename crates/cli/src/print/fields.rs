@@ -31,7 +31,7 @@ impl Fields {
     }
 
     pub(super) fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
-        self.field(name, go::quote(value.as_ref()));
+        self.field(name, go::quote(value));
     }
 
     /// Adds the id of a cluster or member.

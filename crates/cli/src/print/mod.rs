@@ -49,7 +49,7 @@ pub(crate) enum Format {
 impl Format {
     pub(crate) fn parse(text: &str) -> Result<Format> {
         let mut all = Format::value_variants().iter().copied();
-        all.find(|format| format.name() == text).ok_or(Failure::new(Exit::BadFeature, "unsupported output format"))
+        all.find(|format| format.name() == text).ok_or(Failure::unsupported("unsupported output format"))
     }
 
     pub(crate) fn name(self) -> String {
@@ -71,7 +71,7 @@ impl Printer {
     pub(crate) fn refuse(&self, unsupported: Format) -> Result<()> {
         if self.format == unsupported {
             let message = format!("{} not supported as output format", self.format.name());
-            return Err(Failure::new(Exit::BadFeature, message));
+            return Err(Failure::unsupported(message));
         }
         Ok(())
     }

@@ -5,7 +5,6 @@ mod structured;
 mod tests;
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use stentor_proto::introspectionpb::{Watcher, WatcherState, WatchersResponse};
 use stentor_proto::serialize::state_name;
@@ -28,20 +27,11 @@ pub(crate) struct WatcherList {
     rates: Option<Rates>,
 }
 
-/// Events and bytes per second of each row that was also in the previous list.
-#[derive(Debug)]
-struct Rates {
-    /// Rates by member id, stream id and watch id.
-    watchers: HashMap<(u64, u64, i64), Rate>,
-    /// Rates by member id and stream id.
-    streams: HashMap<(u64, u64), Rate>,
-}
+/// Identifies a row by its member, its stream and, unless it is a whole stream, its watcher.
+type RowId = (u64, u64, Option<i64>);
 
-#[derive(Clone, Copy, Debug)]
-struct Rate {
-    events: f64,
-    bytes: f64,
-}
+/// Events and bytes per second of each row that was also in the previous list.
+type Rates = HashMap<RowId, [f64; 2]>;
 
 impl WatcherList {
     /// Creates a list without rates.
@@ -51,36 +41,25 @@ impl WatcherList {
 
     /// Creates a list with the rates since `last`.
     pub(crate) fn next(response: WatchersResponse, streams_only: bool, last: Option<WatcherList>) -> WatcherList {
-        let rates = Rates::between(last.as_ref().map(|last| &last.response), &response);
+        let rates = last.map(|last| rates(&last.response, &response)).unwrap_or_default();
         WatcherList { response, streams_only, rates: Some(rates) }
     }
 }
 
-impl Rates {
-    fn between(last: Option<&WatchersResponse>, now: &WatchersResponse) -> Rates {
-        let mut rates = Rates { watchers: HashMap::new(), streams: HashMap::new() };
-        let Some(last) = last else { return rates };
-        let seconds = Duration::from_millis(now.now_unix_ms.saturating_sub(last.now_unix_ms)).as_secs_f64();
-        if seconds <= 0.0 {
-            return rates;
-        }
-        let rate = |was: (u64, u64), is: (u64, u64)| Rate {
-            events: is.0.saturating_sub(was.0) as f64 / seconds,
-            bytes: is.1.saturating_sub(was.1) as f64 / seconds,
-        };
-        let was: HashMap<_, _> =
-            last.watchers.iter().map(|w| ((w.member_id, w.stream_id, w.watch_id), (w.events, w.bytes))).collect();
-        rates.watchers.extend(now.watchers.iter().filter_map(|w| {
-            let id = (w.member_id, w.stream_id, w.watch_id);
-            Some((id, rate(*was.get(&id)?, (w.events, w.bytes))))
-        }));
-        let was: HashMap<_, _> = last.streams.iter().map(|s| ((s.member_id, s.id), (s.events, s.bytes))).collect();
-        rates.streams.extend(now.streams.iter().filter_map(|s| {
-            let id = (s.member_id, s.id);
-            Some((id, rate(*was.get(&id)?, (s.events, s.bytes))))
-        }));
-        rates
-    }
+fn rates(last: &WatchersResponse, now: &WatchersResponse) -> Rates {
+    let seconds = now.now_unix_ms.saturating_sub(last.now_unix_ms) as f64 / 1e3;
+    let before: HashMap<_, _> = counters(last).collect();
+    let rates = counters(now).filter_map(|(id, is)| {
+        let was = before.get(&id).filter(|_| seconds > 0.0)?;
+        Some((id, std::array::from_fn(|i| is[i].saturating_sub(was[i]) as f64 / seconds)))
+    });
+    rates.collect()
+}
+
+/// Returns the events and bytes that each row has sent.
+fn counters(r: &WatchersResponse) -> impl Iterator<Item = (RowId, [u64; 2])> {
+    let watchers = r.watchers.iter().map(|w| ((w.member_id, w.stream_id, Some(w.watch_id)), [w.events, w.bytes]));
+    watchers.chain(r.streams.iter().map(|s| ((s.member_id, s.id, None), [s.events, s.bytes])))
 }
 
 impl Printer {
@@ -140,7 +119,7 @@ impl Printer {
                 size(w.bytes),
             ];
             if let Some(rates) = &list.rates {
-                row.extend(rate_cells(rates.watchers.get(&(w.member_id, w.stream_id, w.watch_id))));
+                row.extend(rate_cells(rates.get(&(w.member_id, w.stream_id, Some(w.watch_id)))));
             }
             row.push(known(&options(w).join(",")));
             table.row(row);
@@ -150,10 +129,7 @@ impl Printer {
 
     /// Formats the range of a watcher.
     fn range(&self, w: &Watcher) -> String {
-        let key = |key: &[u8]| {
-            let text = if self.hex { String::from_utf8_lossy(&self.text(key)).into_owned() } else { go::quote(key) };
-            cut(text, KEY_CHARS)
-        };
+        let key = |key: &[u8]| cut(if self.hex { self.key(key) } else { go::quote(key) }, KEY_CHARS);
         let range = KeyRange::from_wire(w.key.clone(), w.range_end.clone());
         if range == KeyRange::all() {
             return "all keys".to_owned();
@@ -193,7 +169,7 @@ fn stream_rows(list: &WatcherList) -> Table {
             size(s.bytes),
         ];
         if let Some(rates) = &list.rates {
-            row.extend(rate_cells(rates.streams.get(&(s.member_id, s.id))));
+            row.extend(rate_cells(rates.get(&(s.member_id, s.id, None))));
         }
         row.push(size(s.held_bytes));
         table.row(row);
@@ -279,9 +255,9 @@ fn cut(text: String, chars: usize) -> String {
     }
 }
 
-fn rate_cells(rate: Option<&Rate>) -> [String; 2] {
+fn rate_cells(rate: Option<&[f64; 2]>) -> [String; 2] {
     match rate {
-        Some(rate) => [format!("{:.0}", rate.events), size(rate.bytes as u64)],
+        Some(&[events, bytes]) => [format!("{events:.0}"), size(bytes as u64)],
         None => ["-".to_owned(), "-".to_owned()],
     }
 }

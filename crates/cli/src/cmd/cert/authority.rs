@@ -12,7 +12,7 @@ use x509_parser::pem::Pem;
 use x509_parser::prelude::{ParsedExtension, X509Certificate};
 
 use super::subject::Subject;
-use crate::failure::{Exit, Failure};
+use crate::failure::Failure;
 
 /// Time before its creation at which a certificate becomes valid, since clocks may differ.
 const BACKDATED: Duration = Duration::from_secs(3_600);
@@ -47,20 +47,20 @@ pub(super) enum Error {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        Failure::new(Exit::Error, error)
+        Failure::error(error)
     }
 }
 
 /// A certificate authority with its key.
 pub(super) struct Authority {
     /// Contents of ca.crt, which has several certificates while one CA replaces another.
-    pem: String,
+    pub(super) pem: String,
     /// The subject of the CA certificate, in DER.
     raw_name: Vec<u8>,
     /// The name and key identifier to sign with.
     params: CertificateParams,
     key: KeyPair,
-    expires: SystemTime,
+    pub(super) expires: SystemTime,
 }
 
 /// A new certificate and its key, in PEM format.
@@ -129,14 +129,6 @@ impl Authority {
         let pem = pem.split_inclusive("-----END CERTIFICATE-----");
         let pem = pem.filter_map(|part| Some(format!("{}\n", &part[part.rfind("-----BEGIN CERTIFICATE-----")?..])));
         Ok(Authority { pem: pem.collect(), raw_name: own.subject().as_raw().to_vec(), params, key, expires })
-    }
-
-    pub(super) fn pem(&self) -> &str {
-        &self.pem
-    }
-
-    pub(super) fn expires(&self) -> SystemTime {
-        self.expires
     }
 
     /// Creates a key and its certificate, which doesn't outlive the CA.

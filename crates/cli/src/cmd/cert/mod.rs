@@ -15,8 +15,9 @@ use std::time::{Duration, SystemTime};
 use self::authority::{Authority, Issued};
 use self::subject::Subject;
 use crate::failure::{Exit, Failure, Result, io_text};
+use crate::go;
+use crate::moment::date;
 use crate::print::show;
-use crate::{go, moment};
 
 /// File names, which match a Kubernetes TLS secret.
 pub(crate) const CA_CERTIFICATE: &str = "ca.crt";
@@ -97,7 +98,7 @@ enum Command {
     },
 }
 
-fn lifetime(text: &str) -> std::result::Result<Duration, String> {
+fn lifetime(text: &str) -> Result<Duration, String> {
     let time = go::parse_duration(text)?;
     // Otherwise `12m`, meant as months, would take the cluster down after twelve minutes.
     if time < Duration::from_secs(3_600) {
@@ -142,8 +143,8 @@ impl Directory {
         subjects.keys().try_for_each(|name| self.check_new(name, force))?;
         let (authority, key) = Authority::create(self.now, self.valid_for.unwrap_or(CA_VALIDITY))?;
         write(&self.path, CA_KEY, &key, PRIVATE)?;
-        write(&self.path, CA_CERTIFICATE, authority.pem(), PUBLIC)?;
-        let (key, until) = (self.path.join(CA_KEY), date(authority.expires()));
+        write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
+        let (key, until) = (self.path.join(CA_KEY), date(authority.expires));
         show(format!(
             "{}: CA, valid until {until}. Keep {} secret, and keep a copy\n",
             self.path.display(),
@@ -164,16 +165,16 @@ impl Directory {
             let path = self.directory_of(&name)?.join(CERTIFICATE);
             let subject = authority.subject_of(&read(&path)?).map_err(|why| {
                 let advice = "Name the certificates to renew, or replace this one with --force";
-                refusal(format!("can't renew {}: {why}. {advice}", path.display()))
+                Failure::error(format!("can't renew {}: {why}. {advice}", path.display()))
             })?;
             subjects.insert(name, subject);
         }
         if renews_ca {
             authority = authority.renew(self.now, self.valid_for.unwrap_or(CA_VALIDITY))?;
-            write(&self.path, CA_CERTIFICATE, authority.pem(), PUBLIC)?;
-            show(format!("{}: CA, valid until {}\n", self.path.display(), date(authority.expires())))?;
+            write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
+            show(format!("{}: CA, valid until {}\n", self.path.display(), date(authority.expires)))?;
         } else if subjects.is_empty() {
-            return Err(refusal(format!("{} has no certificates to renew", self.path.display())));
+            return Err(Failure::error(format!("{} has no certificates to renew", self.path.display())));
         }
         self.issue(&authority, &subjects)?;
         show("Copy the new files over the old ones. Members use them without a restart\n")
@@ -184,10 +185,10 @@ impl Directory {
         for (name, subject) in subjects {
             let Issued { certificate, key, expires } = authority.issue(subject, self.now, validity)?;
             let dir = self.directory_of(name)?;
-            write(&dir, CA_CERTIFICATE, authority.pem(), PUBLIC)?;
+            write(&dir, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
             write(&dir, KEY, &key, PRIVATE)?;
             write(&dir, CERTIFICATE, &certificate, PUBLIC)?;
-            let is_cut = self.now + validity > authority.expires() + Duration::from_secs(1);
+            let is_cut = self.now + validity > authority.expires + Duration::from_secs(1);
             let note = if is_cut { ", when the CA expires: extend that with `cert renew --ca`" } else { "" };
             show(format!("{}: {subject}, valid until {}{note}\n", dir.display(), date(expires)))?;
         }
@@ -198,17 +199,17 @@ impl Directory {
         let (certificate, key) = (self.path.join(CA_CERTIFICATE), self.path.join(CA_KEY));
         if key.try_exists().is_ok_and(|exists| !exists) {
             let advice = "Name the directory of your CA with --dir. For a new cluster, create one with `cert ca`";
-            return Err(refusal(format!("{} doesn't exist. {advice}", key.display())));
+            return Err(Failure::error(format!("{} doesn't exist. {advice}", key.display())));
         }
         Authority::load(&read(&certificate)?, &read(&key)?)
-            .map_err(|why| refusal(format!("can't use the CA in {}: {why}", self.path.display())))
+            .map_err(|why| Failure::error(format!("can't use the CA in {}: {why}", self.path.display())))
     }
 
     /// Returns the names of all directories with a certificate.
     fn names(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(|e| failed("read", &self.path, &e))? {
-            let entry = entry.map_err(|e| failed("read", &self.path, &e))?;
+        for entry in fs::read_dir(&self.path).map_err(failed("read", &self.path))? {
+            let entry = entry.map_err(failed("read", &self.path))?;
             // A certificate that can't be read must cause an error, instead of expiring unnoticed.
             if entry.path().is_dir() && entry.path().join(CERTIFICATE).try_exists().unwrap_or(true) {
                 names.push(entry.file_name().to_string_lossy().into_owned());
@@ -273,13 +274,13 @@ pub(crate) fn expiry(path: &Path) -> Option<SystemTime> {
 
 fn refuse_existing(dir: &Path, files: [&str; 2], advice: &str) -> Result<()> {
     match files.iter().map(|file| dir.join(file)).find(|path| path.symlink_metadata().is_ok()) {
-        Some(path) => Err(refusal(format!("{} exists already. {advice}", path.display()))),
+        Some(path) => Err(Failure::error(format!("{} exists already. {advice}", path.display()))),
         None => Ok(()),
     }
 }
 
 fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path).map_err(|e| failed("read", path, &e))
+    fs::read_to_string(path).map_err(failed("read", path))
 }
 
 /// Writes a file atomically and durably. Creates its directory if necessary.
@@ -295,17 +296,9 @@ fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
         file.persist(&path)?;
         File::open(dir)?.sync_all()
     };
-    write().map_err(|e| failed("write", &path, &e))
+    write().map_err(failed("write", &path))
 }
 
-fn failed(what: &str, path: &Path, error: &io::Error) -> Failure {
-    Failure::new(Exit::Io, format!("can't {what} {}: {}", path.display(), io_text(error)))
-}
-
-fn refusal(message: String) -> Failure {
-    Failure::new(Exit::Error, message)
-}
-
-fn date(time: SystemTime) -> String {
-    moment::date(time).unwrap_or_default()
+fn failed(what: &str, path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| Failure::new(Exit::Io, format!("can't {what} {}: {}", path.display(), io_text(&error)))
 }

@@ -58,7 +58,7 @@ impl Subject {
         }
     }
 
-    pub(super) fn params(&self) -> std::result::Result<CertificateParams, rcgen::Error> {
+    pub(super) fn params(&self) -> Result<CertificateParams, rcgen::Error> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         let (name, hosts, purposes) = match self {
             // Members are clients of each other.
@@ -87,7 +87,7 @@ impl fmt::Display for Subject {
 }
 
 /// Returns a host name or IP address in its usual form, or the reason why no client could match it.
-fn host(text: &str) -> std::result::Result<String, &'static str> {
+fn host(text: &str) -> Result<String, &'static str> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     if let Ok(address) = bare.parse::<IpAddr>() {
         let unspecified = "name the addresses to which clients and other members connect";

@@ -10,7 +10,7 @@ const DAY: i64 = 86_400;
 const START: i64 = 1_800_000_000;
 
 /// Runs a subcommand some days after `START`. Returns the message of its error.
-fn run(dir: &Path, day: i64, line: &str) -> std::result::Result<(), String> {
+fn run(dir: &Path, day: i64, line: &str) -> Result<(), String> {
     let definition = Command::augment_subcommands(clap::Command::new("cert").no_binary_name(true));
     let command = Command::from_arg_matches(&definition.get_matches_from(line.split(' '))).unwrap();
     let now = UNIX_EPOCH + Duration::from_secs((START + day * DAY) as u64);

@@ -41,10 +41,8 @@ impl Report {
 
     /// Formats one line per kind of error.
     pub(super) fn errors_text(&self) -> String {
-        self.errors.iter().fold(String::from("FAIL: too many errors\n"), |mut out, (why, count)| {
-            let _ = writeln!(out, "FAIL: ERROR({why}) -> {count}");
-            out
-        })
+        let lines: String = self.errors.iter().map(|(why, count)| format!("FAIL: ERROR({why}) -> {count}\n")).collect();
+        format!("FAIL: too many errors\n{lines}")
     }
 
     /// Formats the result. Returns true if all checks have passed.

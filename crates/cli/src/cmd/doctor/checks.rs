@@ -79,13 +79,17 @@ impl Findings {
         self.add(Status::Problem, Some(server), message, advice);
     }
 
+    fn unknown(&mut self, server: &Server, why: &str) {
+        self.add(Status::Unknown, Some(server), why, "");
+    }
+
     /// Returns the servers that have reported their diagnostics, and notes the others as unknown.
     fn reports<'a>(&mut self, cluster: &'a Cluster) -> Vec<(&'a Server, &'a DiagnosticsResponse)> {
         let mut reports = Vec::new();
         for server in &cluster.servers {
             match &server.diagnostics {
                 Ok(report) => reports.push((server, report)),
-                Err(why) => self.add(Status::Unknown, Some(server), why, ""),
+                Err(why) => self.unknown(server, why),
             }
         }
         reports
@@ -100,7 +104,7 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
         let refusals = [EtcdError::PermissionDenied, EtcdError::UserEmpty, EtcdError::AuthFailed];
         let is_refusal = |why: &&String| refusals.iter().any(|refusal| why.contains(&refusal.to_string()));
         if let Some(refusal) = server.illness.as_ref().filter(is_refusal) {
-            found.add(Status::Unknown, Some(server), refusal, "");
+            found.unknown(server, refusal);
         } else if let Some(illness) = &server.illness {
             let advice = if illness.contains("CORRUPT") {
                 "Read the members' logs to find the cause. Don't disarm this alarm before you know it."
@@ -182,7 +186,7 @@ fn quota(cluster: &Cluster, found: &mut Findings) -> String {
             Ok(status) if status.db_size_quota < 0 || server.diagnostics.is_ok() => continue,
             other => {
                 let why = other.as_ref().err().map_or("it doesn't report its quota", String::as_str);
-                found.add(Status::Unknown, Some(server), why, "");
+                found.unknown(server, why);
                 continue;
             }
         };
@@ -291,13 +295,14 @@ fn disk(cluster: &Cluster, found: &mut Findings) -> String {
     let mut limit = 0;
     for (server, report) in found.reports(cluster) {
         let (slow, all) = (report.slow_log_syncs, report.log_syncs);
+        let is_slow = slow > (all / 100).max(2);
         limit = limit.max(report.slow_log_sync_ms);
         if !report.journal.is_empty() {
             if !report.journal_warning.is_empty() {
                 let advice = "Writes get slower until it ends. End it in the database, unless it will finish soon.";
                 found.problem(server, &report.journal_warning, advice);
             }
-            if slow > (all / 100).max(2) {
+            if is_slow {
                 let message = format!("{slow} of {all} appends since its start took more than {limit} ms");
                 let advice = "Check the load and the disks of the database and its standby, and the network to them.";
                 found.problem(server, message, advice);
@@ -306,8 +311,8 @@ fn disk(cluster: &Cluster, found: &mut Findings) -> String {
             let advice = "Remove that setting, unless the data is disposable.";
             found.problem(server, "with unsafe-no-fsync, a power failure loses acknowledged writes", advice);
         } else if all == 0 {
-            found.add(Status::Unknown, Some(server), "it has written nothing since its start", "");
-        } else if slow > (all / 100).max(2) {
+            found.unknown(server, "it has written nothing since its start");
+        } else if is_slow {
             let message =
                 format!("{slow} of {all} syncs since its start took more than {} ms", report.slow_log_sync_ms);
             let advice = "Slow syncs delay writes and cause elections. Keep other work off its disk, or use an SSD.";
@@ -335,7 +340,7 @@ fn clock(cluster: &Cluster, found: &mut Findings) -> String {
                 format!("its clock is {} {side} that of {other}", span(certain.try_into().unwrap_or(u64::MAX)));
             found.problem(server, message, advice);
         } else if most - least > (2 * limit).into() {
-            found.add(Status::Unknown, Some(server), "the answers were too slow to compare clocks", "");
+            found.unknown(server, "the answers were too slow to compare clocks");
         }
     };
     for &(server, least, most) in clocks.iter().filter(|(server, ..)| !std::ptr::eq(*server, median)) {

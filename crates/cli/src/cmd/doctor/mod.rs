@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::print::{Format, show};
 use crate::session::Session;
 use crate::{escape, json};
@@ -92,11 +92,7 @@ impl Args {
         let (problems, unknown) = (count(Status::Problem), count(Status::Unknown));
         let passed = problems + unknown == 0;
         show(if session.printer.format == Format::Json { json(&findings, passed) } else { text(&findings) })?;
-        if passed {
-            Ok(())
-        } else {
-            Err(Failure::new(Exit::Error, format!("problems: {problems}, unknown: {unknown}")))
-        }
+        if passed { Ok(()) } else { Err(Failure::error(format!("problems: {problems}, unknown: {unknown}"))) }
     }
 }
 

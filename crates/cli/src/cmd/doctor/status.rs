@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::checks::FULL_PERCENT;
 use super::survey::{Server, survey};
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::print::{Format, show, size};
 use crate::session::Session;
 use crate::table::Table;
@@ -43,7 +43,7 @@ impl Args {
         }
         match servers.iter().filter(|server| server.problem.is_some()).count() {
             0 => Ok(()),
-            ill => Err(Failure::new(Exit::Error, format!("not healthy: {ill}; `doctor` says what to do"))),
+            ill => Err(Failure::error(format!("not healthy: {ill}; `doctor` says what to do"))),
         }
     }
 }

@@ -7,15 +7,15 @@ use std::sync::atomic::AtomicBool;
 use stentor_cli::snapshot::Format;
 use stentor_mvcc::snapshot::Uncached;
 
-use super::file::{Input, Partial, check, failed, verify};
-use crate::failure::{Exit, Failure, Result};
+use super::file::{Input, Partial, check, failed};
+use crate::failure::{Failure, Result};
 use crate::print::show;
 
 /// Convert a snapshot for etcd, to be restored with `etcdutl snapshot restore`
 ///
 /// The new file has all keys with their history, leases, users and roles. etcd 3.5, 3.6 and 3.7 can restore it.
 #[derive(Debug, clap::Args)]
-pub(super) struct Export {
+pub(crate) struct Export {
     /// Snapshot file of Stentor, or - for standard input
     #[arg(value_name = "SNAPSHOT")]
     source: PathBuf,
@@ -35,29 +35,25 @@ impl Export {
         let input = Input::open(&source, &std::env::temp_dir(), stop)?;
         let source = &input.name;
         let summary = check(&input, "verifying", stop)?;
-        verify(&summary)?;
+        summary.verify().map_err(Failure::error)?;
         match summary.format {
             Format::Stentor => {}
-            Format::Etcd => {
-                let message = format!("{} is a snapshot of etcd already", source.display());
-                return Err(Failure::new(Exit::Error, message));
-            }
+            Format::Etcd => return Err(Failure::error(format!("{} is a snapshot of etcd already", source.display()))),
             Format::Unknown => {
-                let message = format!("{} is not a snapshot of Stentor", source.display());
-                return Err(Failure::new(Exit::Error, message));
+                return Err(Failure::error(format!("{} is not a snapshot of Stentor", source.display())));
             }
         }
         let part = Partial::create(&target)?;
-        let snapshot = input.source("converting", stop).map_err(|e| failed("open", source, &e))?;
+        let snapshot = input.source("converting", stop).map_err(failed("open", source))?;
         let snapshot = BufReader::with_capacity(1 << 20, snapshot);
         let mut database = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
         let header = stentor_etcd_snapshot::export(snapshot, &mut database)
-            .map_err(|e| Failure::new(Exit::Error, format!("cannot convert {}: {e}", source.display())))?;
+            .map_err(|e| Failure::error(format!("cannot convert {}: {e}", source.display())))?;
         drop(database);
         // The hash can only be computed now, because the first page is written last.
         let hash = part.check("hashing", stop)?.actual;
         let append = || (&part.file).seek(SeekFrom::End(0)).and_then(|_| (&part.file).write_all(&hash));
-        append().map_err(|e| failed("write", &part.path, &e))?;
+        append().map_err(failed("write", &part.path))?;
         part.persist()?;
         show(format!(
             "Snapshot exported to {} at revision {}: restore it with etcdutl snapshot restore\n",

@@ -1,5 +1,6 @@
 //! Reads snapshot files, and writes files that are either complete or missing.
 
+use std::fmt::Display;
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, IsTerminal as _, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -8,14 +9,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use indicatif::ProgressBar;
 use stentor_cli::snapshot::{MAGIC, SnapshotError, Summary, summarize};
-use stentor_etcd_snapshot::{EtcdSnapshot, ImportError};
+use stentor_etcd_snapshot::EtcdSnapshot;
 use stentor_mvcc::snapshot::Uncached;
 use tempfile::TempPath;
 
 use super::stopped;
 use crate::failure::{Exit, Failure, Result, io_text};
-use crate::progress::Bar;
+use crate::progress::bytes_bar;
 
 /// File name that stands for standard input or output.
 pub(super) const STANDARD: &str = "-";
@@ -37,7 +39,7 @@ impl Input {
             }
             return Input::buffer(Box::new(io::stdin()), "standard input".into(), scratch, stop);
         }
-        let unreadable = |error| Failure::new(Exit::Error, format!("cannot read {}: {error}", path.display()));
+        let unreadable = |error| unreadable(path, error);
         let file = File::open(path).map_err(unreadable)?;
         if file.metadata().map_err(unreadable)?.is_file() {
             return Ok(Input { file, name: path.to_owned() });
@@ -46,7 +48,7 @@ impl Input {
     }
 
     fn buffer(mut pipe: Box<dyn Read + Send>, name: PathBuf, scratch: &Path, stop: &AtomicBool) -> Result<Input> {
-        let mut file = tempfile::tempfile_in(scratch).map_err(|e| failed("write", scratch, &e))?;
+        let mut file = tempfile::tempfile_in(scratch).map_err(failed("write", scratch))?;
         let (sender, chunks) = mpsc::sync_channel(4);
         // A read can't be interrupted, so it gets a thread that may outlive this function.
         std::thread::spawn(move || {
@@ -59,8 +61,8 @@ impl Input {
         while !stop.load(Ordering::Relaxed) {
             match chunks.recv_timeout(Duration::from_millis(100)) {
                 Ok(Ok(chunk)) if chunk.is_empty() => return Ok(Input { file, name }),
-                Ok(Ok(chunk)) => file.write_all(&chunk).map_err(|e| failed("write", scratch, &e))?,
-                Ok(Err(error)) => return Err(failed("read", &name, &error)),
+                Ok(Ok(chunk)) => file.write_all(&chunk).map_err(failed("write", scratch))?,
+                Ok(Err(error)) => return Err(failed("read", &name)(error)),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
@@ -72,8 +74,8 @@ impl Input {
     pub(super) fn source<'a>(&'a self, what: &'static str, stop: &'a AtomicBool) -> io::Result<Source<'a>> {
         let mut file = &self.file;
         file.rewind()?;
-        let bar = Bar::bytes(what);
-        bar.set_total(file.metadata()?.len());
+        let bar = bytes_bar(what);
+        bar.set_length(file.metadata()?.len());
         // The pages of etcd's snapshots are read in any order, which is slow without the cache.
         let mut start = [0; MAGIC.len()];
         let is_sequential = file.read_exact_at(&mut start, 0).is_ok() && start == *MAGIC;
@@ -86,7 +88,7 @@ pub(super) struct Source<'a> {
     file: &'a File,
     uncached: Option<Uncached<&'a File>>,
     stop: &'a AtomicBool,
-    bar: Bar,
+    bar: ProgressBar,
 }
 
 impl Read for Source<'_> {
@@ -99,7 +101,7 @@ impl Read for Source<'_> {
             Some(file) => file.read(buffer)?,
             None => self.file.read(buffer)?,
         };
-        self.bar.add(len as u64);
+        self.bar.inc(len as u64);
         Ok(len)
     }
 }
@@ -115,22 +117,15 @@ impl Seek for Source<'_> {
 /// Reads and hashes a whole file with a progress bar, labelled `what`.
 pub(super) fn check(input: &Input, what: &'static str, stop: &AtomicBool) -> Result<Summary> {
     let path = &input.name;
-    let summary = || -> std::result::Result<Summary, SnapshotError> {
+    let summary = || -> Result<Summary, SnapshotError> {
         let mut file = input.source(what, stop)?;
         let length = file.file.metadata()?.len();
         summarize(&mut file, length)
     };
-    summary().map_err(|error| {
-        let message = match &error {
-            SnapshotError::Length(_) => format!("{} is not a complete snapshot: {error}", path.display()),
-            _ => format!("cannot read {}: {error}", path.display()),
-        };
-        Failure::new(Exit::Error, message)
+    summary().map_err(|error| match error {
+        SnapshotError::Length(_) => Failure::error(format!("{} is not a complete snapshot: {error}", path.display())),
+        _ => unreadable(path, error),
     })
-}
-
-pub(super) fn verify(summary: &Summary) -> Result<()> {
-    summary.verify().map_err(|error| Failure::new(Exit::Error, error))
 }
 
 /// Opens a snapshot of etcd, and prints warnings about it. `what` is the label of the progress bar.
@@ -140,21 +135,24 @@ pub(super) fn open_etcd<'a>(
     stop: &'a AtomicBool,
 ) -> Result<EtcdSnapshot<Source<'a>>> {
     let path = &input.name;
-    let source = input.source(what, stop).map_err(|error| failed("open", path, &error))?;
-    let snapshot = EtcdSnapshot::open(source).map_err(|error| unreadable(path, &error))?;
+    let source = input.source(what, stop).map_err(failed("open", path))?;
+    let snapshot = EtcdSnapshot::open(source).map_err(|error| unreadable(path, error))?;
     for warning in snapshot.warnings() {
         eprintln!("warning: {warning}");
     }
     Ok(snapshot)
 }
 
-pub(super) fn unreadable(path: &Path, error: &ImportError) -> Failure {
-    Failure::new(Exit::Error, format!("cannot read {}: {error}", path.display()))
+pub(super) fn unreadable(path: &Path, error: impl Display) -> Failure {
+    Failure::error(format!("cannot read {}: {error}", path.display()))
 }
 
-pub(super) fn failed(what: &str, path: &Path, error: &io::Error) -> Failure {
-    let path = path.display();
-    Failure::new(Exit::Interrupted, format!("could not {what} {path} ({what} {path}: {})", io_text(error)))
+/// Returns a function that describes the failure of an operation on a file.
+pub(super) fn failed(what: &str, path: &Path) -> impl Fn(io::Error) -> Failure + Copy {
+    move |error| {
+        let path = path.display();
+        Failure::new(Exit::Interrupted, format!("could not {what} {path} ({what} {path}: {})", io_text(&error)))
+    }
 }
 
 /// A file that is being written as `FILE.part`. It is removed unless it is [persisted](Partial::persist).
@@ -192,20 +190,21 @@ impl Partial {
             let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
             Ok((file, TempPath::try_from_path(&path)?))
         };
-        let (file, temporary) = open().map_err(|e| failed("open", &path, &e))?;
+        let (file, temporary) = open().map_err(failed("open", &path))?;
         Ok(Partial { file, path, temporary, target: target.to_owned() })
     }
 
     /// Reads and hashes what was written, with a progress bar labelled `what`.
     pub(super) fn check(&self, what: &'static str, stop: &AtomicBool) -> Result<Summary> {
-        let file = self.file.try_clone().map_err(|e| failed("open", &self.path, &e))?;
+        let file = self.file.try_clone().map_err(failed("open", &self.path))?;
         check(&Input { file, name: self.path.clone() }, what, stop)
     }
 
     /// Syncs the file and gives it its final name.
     pub(super) fn persist(self) -> Result<()> {
         let Partial { file, path, temporary, target } = self;
-        file.sync_all().map_err(|e| failed("write", &path, &e))?;
+        // Sync before the rename, or a power failure could replace the previous backup by an incomplete file.
+        file.sync_all().map_err(failed("write", &path))?;
         temporary.persist(&target).map_err(|e| e.error).and_then(|()| sync_dir(&target)).map_err(|e| {
             let message = format!("could not rename {} to {} ({})", path.display(), target.display(), io_text(&e));
             Failure::new(Exit::Interrupted, message)

@@ -7,8 +7,8 @@ use stentor_etcd_snapshot::KineKeys;
 use stentor_proto::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
 use tokio::time::timeout;
 
-use crate::failure::{Exit, Failure, Result};
-use crate::progress::Bar;
+use crate::failure::{Failure, Result};
+use crate::progress::count_bar;
 use crate::session::Session;
 
 /// Keys in a response. kine counts the remaining keys for each one, so small pages are slow.
@@ -35,7 +35,7 @@ pub(super) async fn snapshot(client: &Client, session: &Session) -> Result<Bytes
     let expected = range(RangeRequest { revision, ..count() }).await?.count;
 
     let (mut keys, mut key) = (KineKeys::default(), Bytes::from(FIRST));
-    let bar = Bar::count(expected.unsigned_abs(), "reading the keys of kine");
+    let bar = count_bar(expected.unsigned_abs(), "reading the keys of kine");
     loop {
         let request = RangeRequest { key, range_end: END.into(), revision, limit: PAGE, ..Default::default() };
         let RangeResponse { kvs, more, .. } = range(request).await?;
@@ -55,14 +55,14 @@ pub(super) async fn snapshot(client: &Client, session: &Session) -> Result<Bytes
              start kine 0.17 on the same database, and save from that",
             keys.count()
         );
-        return Err(Failure::new(Exit::Error, message));
+        return Err(Failure::error(message));
     }
     if revision_of(&range(count()).await?) != revision {
         eprintln!(
             "warning: keys have changed or expired while they were read; the snapshot has revision {revision} of kine"
         );
     }
-    let mut snapshot = keys.write(revision, Vec::new()).map_err(|error| Failure::new(Exit::Error, error))?;
+    let mut snapshot = keys.write(revision, Vec::new()).map_err(Failure::error)?;
     let hash = Sha256::digest(&snapshot);
     snapshot.extend_from_slice(&hash);
     Ok(snapshot.into())

@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use stentor_cli::snapshot::Format as SnapshotFormat;
 
-use self::file::{Input, check, open_etcd, verify};
+use self::file::{Input, check, open_etcd};
 use super::lease_holder::Interrupts;
 use crate::failure::{Exit, Failure, Result};
 use crate::print::{Format, show};
 use crate::session::Session;
 
 /// Back up the store to a file, or restore it; move data from and to etcd
-#[derive(Debug, clap::Args)]
+#[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
 Examples:
   stentorctl snapshot save backup.snap
@@ -31,13 +31,7 @@ Examples:
   gunzip < backup.snap.gz | stentorctl snapshot restore - --data-dir new.etcd
   stentorctl snapshot restore from-etcd.db --data-dir new.stentor --bump-revision 0
   stentorctl snapshot export backup.snap for-etcd.db")]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, clap::Subcommand)]
-enum Command {
+pub(crate) enum Command {
     /// Save a member's store, or the keys of kine, to a file
     Save {
         /// File to write, readable only by its owner, or - for standard output
@@ -52,14 +46,14 @@ enum Command {
     Export(export::Export),
 }
 
-impl Args {
+impl Command {
     /// Returns whether the command contacts no server.
     pub(crate) fn is_offline(&self) -> bool {
-        !matches!(self.command, Command::Save { .. })
+        !matches!(self, Command::Save { .. })
     }
 
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        match self.command {
+        match self {
             Command::Save { file } => match file.as_slice() {
                 [file] => save::save(file, session).await,
                 _ => Err(Failure::args("snapshot save expects one argument <filename>")),
@@ -84,7 +78,7 @@ fn status(path: &Path, session: &Session) -> Result<()> {
     let input = Input::open(path, &std::env::temp_dir(), &stop)?;
     let mut summary = check(&input, "reading", &stop)?;
     if summary.stated.is_some() {
-        verify(&summary)?;
+        summary.verify().map_err(Failure::error)?;
     }
     if summary.format == SnapshotFormat::Etcd {
         summary.head = Some(open_etcd(&input, "reading", &stop)?.header().clone());
@@ -112,5 +106,5 @@ async fn unless_interrupted<T: Send + 'static>(
             working.await.map(|_| Err(stopped()))
         }
     };
-    ended.unwrap_or_else(|panicked| Err(Failure::new(Exit::Error, panicked)))
+    ended.unwrap_or_else(|panicked| Err(Failure::error(panicked)))
 }

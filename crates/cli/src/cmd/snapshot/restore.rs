@@ -10,15 +10,15 @@ use std::sync::atomic::AtomicBool;
 use stentor_cli::snapshot::Format;
 use stentor_mvcc::snapshot::Uncached;
 use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
-use stentor_proto::storagepb::MemberRecord;
+use stentor_proto::storagepb::{self, MemberRecord};
 
-use super::file::{Input, Partial, check, failed, open_etcd, sync_dir, unreadable, verify};
-use crate::failure::{Exit, Failure, Result};
+use super::file::{Input, Partial, check, failed, open_etcd, sync_dir, unreadable};
+use crate::failure::{Failure, Result};
 use crate::print::show;
 
 /// Create a data directory from a snapshot of Stentor or etcd 3.4 to 3.7; the server loads it at its first start
 #[derive(Debug, clap::Args)]
-pub(super) struct Restore {
+pub(crate) struct Restore {
     /// Snapshot file, or - for standard input
     file: Vec<PathBuf>,
     /// Data directory to create; must be empty or missing [default: NAME.etcd, like the server]
@@ -73,9 +73,9 @@ impl Restore {
         let file = &input.name;
         let summary = check(&input, "verifying", stop)?;
         if !self.skip_hash_check {
-            verify(&summary)?;
+            summary.verify().map_err(Failure::error)?;
         }
-        let restore = stentor_proto::storagepb::Restore {
+        let restore = storagepb::Restore {
             bump_revision: self.bump_revision.unwrap_or(0),
             mark_compacted: self.bump_revision.is_some_and(|bump| bump > 0),
             bump_by_time: self.bump_revision.is_none(),
@@ -87,24 +87,20 @@ impl Restore {
         };
         match summary.format {
             Format::Stentor => place(&restore, &dir, |target| {
-                let mut source = input.source("copying", stop).map_err(|e| failed("open", file, &e))?;
-                io::copy(&mut source, target).map(drop).map_err(|e| failed("copy", file, &e))
+                let mut source = input.source("copying", stop).map_err(failed("open", file))?;
+                io::copy(&mut source, target).map(drop).map_err(failed("copy", file))
             })?,
             Format::Etcd => {
                 let snapshot = open_etcd(&input, "converting", stop)?;
-                place(&restore, &dir, |target| snapshot.convert(target).map(drop).map_err(|e| unreadable(file, &e)))?;
+                place(&restore, &dir, |target| snapshot.convert(target).map(drop).map_err(|e| unreadable(file, e)))?;
             }
             Format::Unknown => {
-                let message = format!("{} is not a snapshot of Stentor or etcd", file.display());
-                return Err(Failure::new(Exit::Error, message));
+                return Err(Failure::error(format!("{} is not a snapshot of Stentor or etcd", file.display())));
             }
         }
         warn_about_owner(&dir, existing);
-        show(format!(
-            "Snapshot copied to {}: start the server with --data-dir={} to restore it\n",
-            dir.display(),
-            dir.display()
-        ))
+        let dir = dir.display();
+        show(format!("Snapshot copied to {dir}: start the server with --data-dir={dir} to restore it\n"))
     }
 
     /// Returns the members of the new cluster, or none if they were not given.
@@ -175,7 +171,7 @@ fn ensure_free(flag: &str, dir: &Path) -> Result<()> {
         Some(Err(e)) => e.to_string(),
     };
     // The beginning is etcdutl's text.
-    Err(Failure::new(Exit::Error, format!("{flag} \"{}\" not empty or could not be read: {detail}", dir.display())))
+    Err(Failure::error(format!("{flag} \"{}\" not empty or could not be read: {detail}", dir.display())))
 }
 
 /// File name under which the server looks for a snapshot to load.
@@ -184,36 +180,31 @@ const RESTORE: &str = "restore.snapshot";
 /// Writes the restore options and the snapshot into the directory. The file gets its final name only when it is complete
 /// and synced. Removes a partial file.
 fn place(
-    restore: &stentor_proto::storagepb::Restore,
+    restore: &storagepb::Restore,
     dir: &Path,
     write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
 ) -> Result<()> {
-    fs::DirBuilder::new().mode(0o700).recursive(true).create(dir).map_err(|e| failed("create", dir, &e))?;
+    fs::DirBuilder::new().mode(0o700).recursive(true).create(dir).map_err(failed("create", dir))?;
     // The note comes first, so that no server takes the directory for a new one if this process is killed.
     let note = dir.join(MEMBER_FILE);
     let noted = File::create_new(&note).and_then(|mut file| file.write_all(RESTORE_NOTE.as_bytes()).map(|()| file));
-    noted.and_then(|file| file.sync_all()).map_err(|e| failed("write", &note, &e))?;
-    write_file(restore, dir, write_snapshot).inspect_err(|_| {
+    noted.and_then(|file| file.sync_all()).map_err(failed("write", &note))?;
+    let write = || {
+        let part = Partial::create_new(&dir.join(RESTORE))?;
+        let unwritten = failed("write", &part.path);
+        let mut out = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
+        out.write_all(&encode_restore(restore)).map_err(unwritten)?;
+        write_snapshot(&mut out)?;
+        out.flush().map_err(unwritten)?;
+        drop(out);
+        part.persist()
+    };
+    write().inspect_err(|_| {
         // If the note remains, the next attempt only needs another directory.
         let _ = fs::remove_file(&note);
     })?;
     // The directory may be new, so make its own name durable as well.
-    fs::canonicalize(dir).and_then(|dir| sync_dir(&dir)).map_err(|e| failed("write", dir, &e))
-}
-
-fn write_file(
-    restore: &stentor_proto::storagepb::Restore,
-    dir: &Path,
-    write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
-) -> Result<()> {
-    let part = Partial::create_new(&dir.join(RESTORE))?;
-    let unwritten = |e: io::Error| failed("write", &part.path, &e);
-    let mut out = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
-    out.write_all(&encode_restore(restore)).map_err(unwritten)?;
-    write_snapshot(&mut out)?;
-    out.flush().map_err(unwritten)?;
-    drop(out);
-    part.persist()
+    fs::canonicalize(dir).and_then(|dir| sync_dir(&dir)).map_err(failed("write", dir))
 }
 
 #[cfg(test)]
@@ -221,6 +212,7 @@ mod tests {
     use std::io::Cursor;
 
     use super::*;
+    use crate::failure::Exit;
     use sha2::{Digest as _, Sha256};
     use stentor_cli::snapshot::{MAGIC, Summary, summarize};
     use stentor_proto::snapshot::read_restore;
@@ -297,7 +289,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let file = snapshot(temp.path(), MAGIC);
         let dir = temp.path().join("data");
-        let record = stentor_proto::storagepb::Restore::default();
+        let record = storagepb::Restore::default();
         place(&record, &dir, |_| Err(Failure::silent(Exit::Interrupted))).unwrap_err();
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
         run(restore(&file, &dir)).unwrap();

@@ -6,6 +6,7 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use bytes::Bytes;
+use indicatif::ProgressBar;
 use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Error, Responses};
 use stentor_mvcc::snapshot::Uncached;
@@ -17,7 +18,7 @@ use super::{kine, stopped, unless_interrupted};
 use crate::cmd::lease_holder::Interrupts;
 use crate::failure::{Exit, Failure, Result, io_text};
 use crate::print::show;
-use crate::progress::Bar;
+use crate::progress::bytes_bar;
 use crate::session::Session;
 
 /// Number of chunks that may wait to be written.
@@ -34,9 +35,10 @@ pub(super) async fn save(path: &Path, session: &Session) -> Result<()> {
     if path == Path::new(STANDARD) {
         return to_standard_output(session).await;
     }
+    // Listen first, so that no signal leaves the partial file behind.
     let mut interrupts = Interrupts::listen()?;
     let part = Partial::create(path)?;
-    let unwritten = |error: io::Error| failed("write", &part.path, &error);
+    let unwritten = failed("write", &part.path);
     let version = tokio::select! {
         fetched = fetch(part.file.try_clone().map_err(unwritten)?, unwritten, session) => fetched?,
         () = interrupts.next() => return Err(stopped()),
@@ -80,10 +82,7 @@ async fn fetch(out: File, unwritten: impl Fn(io::Error) -> Failure, session: &Se
     drop(chunks);
     let written = writing.await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
     if !written.and_then(Verifier::finish).map_err(unwritten)? {
-        return Err(Failure::new(
-            Exit::Error,
-            "the snapshot is damaged, since it doesn't match its hash: save it again",
-        ));
+        return Err(Failure::error("the snapshot is damaged, since it doesn't match its hash: save it again"));
     }
     Ok(download.version)
 }
@@ -94,8 +93,7 @@ struct Download {
     stream: Option<Responses<SnapshotResponse>>,
     first: Option<SnapshotResponse>,
     version: String,
-    received: u64,
-    bar: Bar,
+    bar: ProgressBar,
 }
 
 impl Download {
@@ -114,7 +112,7 @@ impl Download {
             }
             Err(error) => return Err(error.into()),
         };
-        Ok(Download { stream, first, version: String::new(), received: 0, bar: Bar::bytes("fetching") })
+        Ok(Download { stream, first, version: String::new(), bar: bytes_bar("fetching") })
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>> {
@@ -123,9 +121,8 @@ impl Download {
             (first, _) => first,
         };
         let Some(chunk) = chunk else { return Ok(None) };
-        self.received += chunk.blob.len() as u64;
-        self.bar.set_total(self.received.saturating_add(chunk.remaining_bytes));
-        self.bar.set_position(self.received);
+        self.bar.inc(chunk.blob.len() as u64);
+        self.bar.set_length(self.bar.position().saturating_add(chunk.remaining_bytes));
         if !chunk.version.is_empty() {
             self.version = chunk.version;
         }

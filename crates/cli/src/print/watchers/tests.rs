@@ -209,11 +209,11 @@ fn rates_are_computed_between_two_surveys() {
     later.streams[2].events += 10;
     let list = WatcherList::next(later, false, Some(first));
     let rates = list.rates.as_ref().unwrap();
-    let cells = |id| rate_cells(rates.watchers.get(&id));
+    let cells = |(member, stream, watcher)| rate_cells(rates.get(&(member, stream, Some(watcher))));
     assert_eq!(cells((0, 12, -1)), ["2500", "20 KiB"]);
     assert_eq!(cells((0, 3, 7)), ["0", "0 B"]);
     assert_eq!(cells((0, 4, 1)), ["-", "-"]);
-    assert_eq!(rate_cells(rates.streams.get(&(0, 12))), ["5", "0 B"]);
+    assert_eq!(rate_cells(rates.get(&(0, 12, None))), ["5", "0 B"]);
 }
 
 #[test]
