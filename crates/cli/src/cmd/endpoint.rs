@@ -1,12 +1,13 @@
 use std::time::Instant;
 
 use futures::future::join_all;
-use stentor_proto::etcdserverpb::{HashKvRequest, MemberListRequest, StatusRequest, StatusResponse};
+use stentor_proto::etcdserverpb::{HashKvRequest, StatusRequest};
 
-use super::{all_endpoints, connect_one, health};
+use super::{all_endpoints, call_one, client_urls, health, known_members};
 use crate::failure::{Exit, Failure, Result, text};
 use crate::flags::int;
-use crate::print::{Format, Health, PerEndpoint, show};
+use crate::go;
+use crate::print::{Format, Health, show};
 use crate::progress::waiting;
 use crate::session::Session;
 
@@ -51,7 +52,8 @@ impl Args {
         let endpoints = match all_endpoints(session, self.cluster).await {
             Err(failure) if self.cluster && matches!(self.command, Command::Health { .. }) => {
                 // The member list needs a majority, and its loss is what this command should explain.
-                let _ = health(&last_known_endpoints(session).await, session).await;
+                let known = known_members(session, session.command_timeout).await.map(client_urls);
+                let _ = health(known.as_ref().unwrap_or(&session.endpoints), session).await;
                 return Err(failure);
             }
             endpoints => endpoints?,
@@ -59,7 +61,7 @@ impl Args {
         let result = match self.command {
             Command::Status { .. } => status(&endpoints, session).await,
             Command::Health { .. } => health(&endpoints, session).await,
-            Command::Hashkv { rev, .. } => hashkv(&endpoints, rev, session).await,
+            Command::Hashkv { rev, .. } => hashkv(&endpoints, rev, &session.patient()).await,
         };
         if !self.cluster {
             super::mention_other_members(session).await;
@@ -68,44 +70,26 @@ impl Args {
     }
 }
 
-/// Returns the endpoints of the members that a given endpoint knows by itself, or else the given ones.
-async fn last_known_endpoints(session: &Session) -> Vec<String> {
-    let ask =
-        async { session.connect_once(&session.endpoints).await?.call(MemberListRequest { linearizable: false }).await };
-    match tokio::time::timeout(session.command_timeout, ask).await {
-        Ok(Ok(list)) => list.members.into_iter().flat_map(|member| member.client_ur_ls).collect(),
-        _ => session.endpoints.clone(),
-    }
-}
-
 async fn status(endpoints: &[String], session: &Session) -> Result<()> {
-    let ask = |endpoint: String| async move {
-        let answer = async { connect_one(session, &endpoint).await?.call(StatusRequest {}).await }.await;
-        PerEndpoint { endpoint, answer }
-    };
-    let mut answers: Vec<PerEndpoint<StatusResponse>> = Vec::new();
-    let mut failed = false;
-    for PerEndpoint { endpoint, answer } in join_all(endpoints.iter().cloned().map(ask)).await {
+    let calls = endpoints.iter().map(|endpoint| call_one(session, endpoint, StatusRequest {}));
+    let mut answers = Vec::new();
+    for (endpoint, answer) in endpoints.iter().zip(join_all(calls).await) {
         match answer {
-            Ok(answer) => answers.push(PerEndpoint { endpoint, answer }),
-            Err(error) => {
-                failed = true;
-                eprintln!("Failed to get the status of endpoint {endpoint} ({})", text(&error));
-            }
+            Ok(answer) => answers.push((endpoint.clone(), answer)),
+            Err(error) => eprintln!("Failed to get the status of endpoint {endpoint} ({})", text(&error)),
         }
     }
     show(session.printer.status(&answers))?;
-    if failed { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
+    if answers.len() < endpoints.len() { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
 }
 
 async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Result<()> {
     let mut answers = Vec::new();
     let mut failure = None;
     for endpoint in endpoints {
-        let request = HashKvRequest { revision };
-        let call = async { connect_one(&session.patient(), endpoint).await?.call(request).await };
+        let call = call_one(session, endpoint, HashKvRequest { revision });
         match waiting(format!("hashing the keys of {endpoint}"), call).await {
-            Ok(answer) => answers.push(PerEndpoint { endpoint: endpoint.clone(), answer }),
+            Ok(answer) => answers.push((endpoint.clone(), answer)),
             Err(error) => {
                 eprintln!("Failed to get the hash of endpoint {endpoint} ({})", text(&error));
                 failure = Some(error);
@@ -122,14 +106,12 @@ async fn health(endpoints: &[String], session: &Session) -> Result<()> {
     let all = join_all(endpoints.iter().map(|e| check(e, session))).await;
     show(session.printer.health(&all))?;
     if session.printer.format == Format::Simple {
-        for h in &all {
-            if let Some(error) = &h.error {
-                eprintln!("{} is unhealthy: failed to commit proposal: {error}", h.endpoint);
-            }
+        for Health { endpoint, error, .. } in all.iter().filter(|h| !h.health) {
+            eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
         }
     }
-    if all.iter().any(|h| h.error.is_some()) {
-        return Err(Failure::new(Exit::Error, "unhealthy cluster"));
+    if all.iter().any(|h| !h.health) {
+        return Err(Failure::error("unhealthy cluster"));
     }
     Ok(())
 }
@@ -141,5 +123,10 @@ async fn check(endpoint: &str, session: &Session) -> Health {
         Err(why) => (start.elapsed(), Some(why)),
         Ok(client) => health::probe(&client).await,
     };
-    Health { endpoint: endpoint.to_owned(), took, error }
+    Health {
+        endpoint: endpoint.to_owned(),
+        health: error.is_none(),
+        took: go::duration(took),
+        error: error.unwrap_or_default(),
+    }
 }

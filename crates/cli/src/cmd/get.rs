@@ -5,10 +5,10 @@ use stentor_client::raw::{Client, Error, proto::etcdserverpb::RangeRequest, prot
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 use super::{bytes, get_at, key_range, linearizable, refuse_with};
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Failure, Result};
 use crate::flags::int;
 use crate::moment;
-use crate::print::{Format, hint, show};
+use crate::print::{Format, Show, hint, show};
 use crate::progress::waiting;
 use crate::session::Session;
 
@@ -43,10 +43,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
     at: Option<Moment>,
     /// Sort order: ASCEND or DESCEND
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "")]
     order: String,
     /// Sort field: CREATE, KEY, MODIFY, VALUE or VERSION
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(long, default_value = "")]
     sort_by: String,
     /// Consistency: linearizable (l) or serializable (s)
     #[arg(long, default_value = "l")]
@@ -117,7 +117,7 @@ impl Args {
             "ASCEND" if target == SortTarget::Key => Ok(SortOrder::None),
             "ASCEND" => Ok(SortOrder::Ascend),
             "DESCEND" => Ok(SortOrder::Descend),
-            _ => Err(Failure::new(Exit::BadFeature, format!("bad sort order {}", self.order))),
+            _ => Err(Failure::unsupported(format!("bad sort order {}", self.order))),
         }
     }
 
@@ -128,7 +128,7 @@ impl Args {
             "MODIFY" => Ok(SortTarget::Mod),
             "VALUE" => Ok(SortTarget::Value),
             "VERSION" => Ok(SortTarget::Version),
-            _ => Err(Failure::new(Exit::BadFeature, format!("bad sort target {}", self.sort_by))),
+            _ => Err(Failure::unsupported(format!("bad sort target {}", self.sort_by))),
         }
     }
 
@@ -148,18 +148,19 @@ impl Args {
         session.printer.refuse(Format::Table)?;
         let (is_one_key, limit) = (request.range_end.is_empty(), request.limit);
         let session = &session.patient_if(!is_one_key);
+        let shown = if self.print_value_only { Show::Values } else { Show::Pairs };
         let response = match at {
             Some(at) => waiting("reading", get_at::read(request, at, session)).await?,
             None if self.stream => {
                 // Only the simple format can be printed before the end. A pipe may block, and the server drops a stalled read.
                 let is_early =
                     format == Format::Simple && std::fs::metadata("/dev/stdout").is_ok_and(|out| out.is_file());
-                let print = |chunk: &RangeResponse| show(session.printer.get(chunk, self.print_value_only));
+                let print = |chunk: &RangeResponse| show(session.printer.get(chunk, shown));
                 stream(&session.connect().await?, request, is_early.then_some(&print)).await?
             }
             None => waiting("reading", session.connect().await?.call(request)).await?,
         };
-        show(session.printer.get(&response, self.print_value_only))?;
+        show(session.printer.get(&response, shown))?;
         // The other formats already say whether there are more keys.
         if format == Format::Simple && response.more {
             hint(&format!("There are more keys than these {limit}."));
