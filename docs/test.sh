@@ -12,8 +12,8 @@
 
 # shellcheck disable=SC2034
 time_limit=1800
-# shellcheck source=deploy/test-lib.sh
-source "$(dirname "$0")/../deploy/test-lib.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$(dirname "$0")/../xtask/release/lib/test.sh"
 # shellcheck source=docs/site/stage.sh
 source "$repo/docs/site/stage.sh"
 

@@ -2,7 +2,7 @@ name: Artifacts
 
 on:
   pull_request:
-    paths: [deploy/**, docs/**, .github/**]
+    paths: [deploy/**, docs/**, xtask/pack/**, xtask/release/**, .github/**]
   workflow_call:
 
 permissions:
@@ -29,7 +29,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: deploy/tools.sh
+      - run: xtask/release/tools.sh
       - run: rustup target add "$TARGET"
       # The container's own /tmp is an overlay, which can't hold the overlays of the tests.
       - run: mount -t tmpfs tmpfs /tmp

@@ -1,8 +1,8 @@
 # shellcheck shell=bash disable=SC2154,SC2034
 # The stage for pages that use the package: Debian 12 machines with systemd, on which the user `reader` may use sudo and ssh.
 
-# shellcheck source=deploy/debian/machines.sh
-source "$repo/deploy/debian/machines.sh"
+# shellcheck source=xtask/release/lib/machines.sh
+source "$repo/xtask/release/lib/machines.sh"
 [[ -f ${STENTOR_TEST_DEB:-} ]] || fail "set STENTOR_TEST_DEB to the absolute path of the package"
 require ssh-keygen
 ssh-keygen -q -t ed25519 -N '' -f "$tmp/id_ed25519"

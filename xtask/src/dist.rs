@@ -1,4 +1,4 @@
-//! Builds the programs as they are shipped. The scripts in deploy/ pack and test them.
+//! Builds the programs as they are shipped. The scripts in xtask/pack and xtask/release pack and test them.
 
 use std::process::Command;
 
@@ -37,15 +37,15 @@ pub(crate) fn dist(mut args: Args) -> Result<()> {
         }
     };
     println!("stentor and stentorctl are in {}", programs.display());
-    if no_pack { Ok(()) } else { machine::run(script("pack.sh").arg(programs)) }
+    if no_pack { Ok(()) } else { machine::run(script("pack/pack.sh").arg(programs)) }
 }
 
 pub(crate) fn release(args: Args) -> Result<()> {
-    machine::run(script("release.sh").args(args.rest()))
+    machine::run(script("release/run.sh").args(args.rest()))
 }
 
 fn script(name: &str) -> Command {
-    Command::new(machine::workspace_root().join("deploy").join(name))
+    Command::new(machine::workspace_root().join("xtask").join(name))
 }
 
 /// Builds the programs of some packages with all of RocksDB optimised, for this machine or for `target`.

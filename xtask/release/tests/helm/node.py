@@ -1,4 +1,4 @@
-"""Stands in for the scheduler, the kubelet, the volumes and DNS in test.sh.
+"""Stands in for the scheduler, the kubelet, the volumes and DNS in helm.sh.
 
 Runs the first container of each pod as a process, with a new address each time,
 and a root that has only the programs, their libraries and the volumes.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Packs programs that are already built into everything that a release has. `cargo xtask dist` runs it.
 #
-#     deploy/pack.sh PROGRAMS [OUT]
+#     xtask/pack/pack.sh PROGRAMS [OUT]
 #
 # PROGRAMS is a directory with stentor and stentorctl. OUT is target/dist/artifacts by default.
 set -euo pipefail
@@ -22,7 +22,7 @@ for tool in cargo apt-get dpkg-deb help2man jq readelf umoci; do
 done
 programs=$(realpath "$1")
 [[ -x $programs/stentor && -x $programs/stentorctl ]] || fail "$programs must have both stentor and stentorctl"
-repo=$(realpath "$(dirname "$0")/..")
+repo=$(realpath "$(dirname "$0")/../..")
 
 case $(LC_ALL=C readelf --file-header "$programs/stentor") in
 *X86-64*) cpu=x86_64 arch=amd64 ;;
@@ -97,7 +97,7 @@ add_documents() {
     stentorctl completion bash >"$files/completions/stentorctl"
     stentorctl completion zsh >"$files/completions/_stentorctl"
     stentorctl completion fish >"$files/completions/stentorctl.fish"
-    install -m 644 -t "$files" "$repo"/{CHANGELOG.md,LICENSE-APACHE,LICENSE-MIT} "$repo"/deploy/debian/stentor.{service,yml}
+    install -m 644 -t "$files" "$repo"/{CHANGELOG.md,LICENSE-APACHE,LICENSE-MIT} "$repo"/deploy/systemd/stentor.{service,yml}
     install -m 644 -t "$files/monitoring" "$repo"/deploy/{prometheus/stentor.rules.yml,grafana/stentor.json}
 }
 
@@ -109,7 +109,7 @@ add_components() {
     jq --rawfile tree "$work/tree" '($tree | split("\n") | map(split(" ")[:2] | join(" "))) as $linked
         | .packages | map(select("\(.name) v\(.version)" | IN($linked[]))) | sort_by(.name)' \
         "$work/metadata.json" >"$work/crates.json"
-    jq --from-file "$repo/deploy/archive/sbom.jq" --rawfile lock "$repo/Cargo.lock" --arg version "$version" \
+    jq --from-file "$repo/xtask/pack/sbom.jq" --rawfile lock "$repo/Cargo.lock" --arg version "$version" \
         --arg created "$created" "$work/crates.json" >"$files/sbom.cdx.json"
 
     jq -r '.[] | select(.source) | ["\(.name) \(.version)", .license, (.manifest_path | rtrimstr("/Cargo.toml"))] | @tsv' \
@@ -123,10 +123,10 @@ add_components() {
     done >"$files/LICENSE-THIRD-PARTY"
 }
 
-# shellcheck source=deploy/debian/pack.sh
-source "$repo/deploy/debian/pack.sh"
-# shellcheck source=deploy/image/pack.sh
-source "$repo/deploy/image/pack.sh"
+# shellcheck source=xtask/pack/debian.sh
+source "$repo/xtask/pack/debian.sh"
+# shellcheck source=xtask/pack/image.sh
+source "$repo/xtask/pack/image.sh"
 
 add_programs
 add_documents

@@ -2,8 +2,8 @@
 # Lets Docker Compose resolve compose.yaml, and runs its services as processes, each with its own address and volumes.
 
 time_limit=120
-# shellcheck source=deploy/test-lib.sh
-source "$(dirname "$0")/../test-lib.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$(dirname "$0")/../lib/test.sh"
 require docker-compose jq nsenter
 
 STENTOR_IMAGE='' docker-compose --file "$repo/deploy/compose/compose.yaml" config --format json >config.json

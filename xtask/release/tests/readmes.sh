@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Builds and runs the first example in the README of each library, in a new project outside the workspace.
 #
-#     crates/test-readmes.sh [CRATE...]
+#     xtask/release/tests/readmes.sh [CRATE...]
 #
 # A project gets only what the `cargo add` lines of the README's `sh` blocks add; our crates come from this repository.
 # The builds need the registry, and share STENTOR_TEST_TARGET (by default target/readmes). They use the RocksDB of
 # `cargo xtask native` if there is one, unless STENTOR_TEST_STOCK is set.
 
 set -euo pipefail
-crates=$(realpath "$(dirname "$0")")
+crates=$(realpath "$(dirname "$0")/../../../crates")
 export CARGO_TARGET_DIR=${STENTOR_TEST_TARGET:-$crates/../target/readmes}
 
 name_of() {
@@ -64,8 +64,8 @@ if [[ -z ${STENTOR_TEST_TMP:-} ]]; then
     trap - EXIT
 fi
 
-# shellcheck source=deploy/test-lib.sh
-source "$crates/../deploy/test-lib.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$crates/../xtask/release/lib/test.sh"
 
 # The addresses that the examples connect to.
 for host in 1 2 3; do

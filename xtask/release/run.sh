@@ -7,12 +7,11 @@ fail() {
     exit 1
 }
 
-repo=$(realpath "$(dirname "$0")/..")
+repo=$(realpath "$(dirname "$0")/../..")
 export PATH=$PATH:/usr/sbin:${STENTOR_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/stentor}/release-tools/bin
 
-# Each directory with a test.sh is a step.
-mapfile -t tests < <(cd "$repo" && dirname deploy/*/test.sh docs/test.sh | sed 's,^deploy/,,')
-all=(scripts workflows dist "${tests[@]}" readmes publish)
+mapfile -t tests < <(basename --suffix .sh "$repo"/xtask/release/tests/*.sh)
+all=(scripts workflows dist "${tests[@]}" docs publish)
 steps=() source=() programs='' cpu=$(uname -m)
 while (($#)); do
     case $1 in
@@ -32,7 +31,7 @@ if ((${#steps[@]} == 0)); then
 fi
 
 cd "$repo"
-command -v jq >/dev/null || fail "jq is missing: deploy/tools.sh installs all tools"
+command -v jq >/dev/null || fail "jq is missing: xtask/release/tools.sh installs all tools"
 target=$(cargo metadata --no-deps --format-version 1 | jq -r .target_directory)
 export STENTOR_TEST_ARTIFACTS=$target/dist/artifacts STENTOR_TEST_CPU=$cpu
 work=$(mktemp -d)
@@ -52,23 +51,21 @@ run_test() {
     fi
     export STENTOR_TEST_SERVER=$dir/stentor STENTOR_TEST_CTL=$dir/stentorctl
     if [[ $1 == @(debian|docs) && -z ${STENTOR_TEST_ROOT:-} ]]; then
-        STENTOR_TEST_ROOT=$(deploy/debian/root.sh) || return
+        STENTOR_TEST_ROOT=$(xtask/release/lib/root.sh) || return
         export STENTOR_TEST_ROOT
     fi
     if [[ $1 == docs ]]; then
         local etcd
         etcd=$(cargo xtask peers etcd-3.7 | sed -n 's/^etcd-3.7: //p') || return
         STENTOR_TEST_DEB=$(echo "$STENTOR_TEST_ARTIFACTS"/stentor_*_$arch.deb) PATH=$etcd:$PATH docs/test.sh
-    elif [[ $1 == readmes ]]; then
-        crates/test-readmes.sh
     else
-        "deploy/$1/test.sh"
+        "xtask/release/tests/$1.sh"
     fi
 }
 
 run() {
     case $1 in
-    scripts) git ls-files -z '*.sh' .ci/run 'deploy/debian/p*rm' deploy/debian/postinst | xargs -0 shellcheck --external-sources ;;
+    scripts) git ls-files -z '*.sh' .ci/run 'xtask/pack/debian/p*' | xargs -0 shellcheck --external-sources ;;
     workflows) actionlint .github/workflows/*.yml ;;
     dist) cargo xtask dist "${source[@]}" ;;
     publish) cargo publish --workspace --locked --dry-run ;;

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2034,SC2154
-# Finds what deploy/pack.sh has made, for the tests. Source it after test-lib.sh.
+# Finds what xtask/pack/pack.sh has made, for the tests. Source it after test.sh.
 #
 # STENTOR_TEST_ARTIFACTS is their directory, as an absolute path. STENTOR_TEST_CPU is x86_64 or aarch64.
 

@@ -1,9 +1,9 @@
 # shellcheck shell=bash disable=SC2154
-# The part of deploy/pack.sh that makes the Debian package.
+# The part of xtask/pack/pack.sh that makes the Debian package.
 
 # pack_debian DIRECTORY
 pack_debian() {
-    local root=$work/debian here=$repo/deploy/debian
+    local root=$work/debian here=$repo/xtask/pack/debian
     local doc=$root/usr/share/doc/stentor maintainer
     # A tilde sorts a prerelease before its release.
     local revision=${version/-/'~'}-1

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# The part of deploy/pack.sh that makes the OCI image: a layer with libraries of Debian 12, and one with Stentor.
+# The part of xtask/pack/pack.sh that makes the OCI image: a layer with libraries of Debian 12, and one with Stentor.
 
 max_image_bytes=40000000
 
@@ -54,7 +54,7 @@ pack_image() {
     umoci init --layout "$layout"
     umoci new --image "$image"
     for layer in "$base" "$top"; do
-        umoci raw add-layer --image "$image" --history.created "$created" --history.created_by deploy/pack.sh "$layer.tar"
+        umoci raw add-layer --image "$image" --history.created "$created" --history.created_by xtask/pack/pack.sh "$layer.tar"
     done
     # Every other way to name the data directory takes precedence over this variable.
     umoci config --image "$image" --no-history --created "$created" --os linux --architecture "$arch" \

@@ -3,8 +3,8 @@
 # the commands of its pods run as processes.
 
 time_limit=600
-# shellcheck source=deploy/test-lib.sh
-source "$(dirname "$0")/../test-lib.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$(dirname "$0")/../lib/test.sh"
 require kubeadm kubectl kube-apiserver curl jq
 
 ln -s "$repo/deploy" deploy

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Runs the image with runc: as its own user, with a read-only root and without capabilities. Needs root.
 
-# shellcheck source=deploy/test-lib.sh
-source "$(dirname "$0")/../test-lib.sh"
-# shellcheck source=deploy/artifacts.sh
-source "$repo/deploy/artifacts.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$(dirname "$0")/../lib/test.sh"
+# shellcheck source=xtask/release/lib/artifacts.sh
+source "$repo/xtask/release/lib/artifacts.sh"
 require jq runc umoci
 
 step "unpacking"

@@ -4,10 +4,10 @@
 # shellcheck disable=SC2317 # poll calls functions.
 # shellcheck disable=SC2034
 time_limit=600
-# shellcheck source=deploy/test-lib.sh
-source "$(dirname "$0")/../test-lib.sh"
-# shellcheck source=deploy/artifacts.sh
-source "$repo/deploy/artifacts.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$(dirname "$0")/../lib/test.sh"
+# shellcheck source=xtask/release/lib/artifacts.sh
+source "$repo/xtask/release/lib/artifacts.sh"
 require lintian dpkg-deb
 deb=$(echo "$artifacts"/stentor_*_"$arch".deb)
 
@@ -18,8 +18,8 @@ if is_foreign; then
     exit
 fi
 
-# shellcheck source=deploy/debian/machines.sh
-source "$repo/deploy/debian/machines.sh"
+# shellcheck source=xtask/release/lib/machines.sh
+source "$repo/xtask/release/lib/machines.sh"
 boot host
 root=$tmp/machines/host/root
 config=$root/etc/stentor/stentor.yml

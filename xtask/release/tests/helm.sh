@@ -3,8 +3,8 @@
 # node.py runs the pods as processes.
 
 time_limit=900
-# shellcheck source=deploy/test-lib.sh
-source "$(dirname "$0")/../test-lib.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$(dirname "$0")/../lib/test.sh"
 require helm kubectl kube-apiserver kube-controller-manager python3 nsenter curl jq openssl
 
 chart=deploy/helm/stentor
@@ -93,7 +93,7 @@ kube-controller-manager --kubeconfig "$KUBECONFIG" --leader-elect=false --secure
     --controllers statefulset,deployment,replicaset,serviceaccount,disruption,pvc-protection,garbagecollector &>controllers.log &
 kubectl proxy >/dev/null &
 poll 30 curl --fail http://127.0.0.1:8001/readyz
-python3 deploy/helm/node.py &>node.log &
+python3 "$repo/xtask/release/tests/helm/node.py" &>node.log &
 
 step "Install"
 guide Install
@@ -111,7 +111,8 @@ for kind in PodMonitor PrometheusRule; do
         schema: {openAPIV3Schema: {type: "object", "x-kubernetes-preserve-unknown-fields": true}}}]}}' | kubectl create -f -
 done
 kubectl wait --for condition=Established crd --all
-helm template other $chart -f deploy/helm/all-values.yaml | kubectl create --dry-run=server --validate=strict --warnings-as-errors -f -
+helm template other $chart -f "$repo/xtask/release/tests/helm/all-values.yaml" |
+    kubectl create --dry-run=server --validate=strict --warnings-as-errors -f -
 
 step "Harmful changes are refused"
 refuses "can't be changed" upgrade --set replicas=5

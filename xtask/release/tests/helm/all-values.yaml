@@ -1,4 +1,4 @@
-# For test.sh: sets the values that it doesn't run.
+# For helm.sh: sets the values that it doesn't run.
 image: {repository: registry.example/stentor, tag: "1", pullSecrets: [registry]}
 replicas: 5
 tls: {secret: certificates}

@@ -4,8 +4,8 @@
 
 # shellcheck disable=SC2034
 time_limit=420
-# shellcheck source=deploy/test-lib.sh
-source "$(dirname "$0")/../test-lib.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$(dirname "$0")/../lib/test.sh"
 require prometheus promtool curl jq openssl prlimit strace cc
 
 rules=$repo/deploy/prometheus/stentor.rules.yml

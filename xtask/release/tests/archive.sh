@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Checks the checksums and the SBOM, and runs the programs of the archive: under qemu if they are for another processor.
 
-# shellcheck source=deploy/test-lib.sh
-source "$(dirname "$0")/../test-lib.sh"
-# shellcheck source=deploy/artifacts.sh
-source "$repo/deploy/artifacts.sh"
+# shellcheck source=xtask/release/lib/test.sh
+source "$(dirname "$0")/../lib/test.sh"
+# shellcheck source=xtask/release/lib/artifacts.sh
+source "$repo/xtask/release/lib/artifacts.sh"
 require jq readelf
 
 step "checksums"

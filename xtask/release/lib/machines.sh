@@ -1,12 +1,12 @@
 # shellcheck shell=bash
-# Debian 12 machines with systemd, for tests. Source it after test-lib.sh, as root.
+# Debian 12 machines with systemd, for tests. Source it after test.sh, as root.
 #
 # STENTOR_TEST_ROOT is their root directory, as root.sh makes it. It is never changed: what a machine
 # writes goes to $tmp/machines/NAME, and is still there when the machine boots again.
 
-# shellcheck disable=SC2154 # test-lib.sh sets $tmp.
+# shellcheck disable=SC2154 # test.sh sets $tmp.
 require systemd-nspawn nsenter pgrep
-[[ -x ${STENTOR_TEST_ROOT:-}/lib/systemd/systemd ]] || fail "set STENTOR_TEST_ROOT to the output of deploy/debian/root.sh"
+[[ -x ${STENTOR_TEST_ROOT:-}/lib/systemd/systemd ]] || fail "set STENTOR_TEST_ROOT to the output of xtask/release/lib/root.sh"
 
 # Keeps the state of systemd-nspawn and the network namespaces apart from those of the host.
 mount -t tmpfs tmpfs /run

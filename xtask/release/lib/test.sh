@@ -2,7 +2,7 @@
 # Shared by the test scripts. Source it first, before changing the directory or the arguments:
 #
 #     time_limit=120   # in seconds; 300 by default
-#     source "$(dirname "$0")/../test-lib.sh"
+#     source "$(dirname "$0")/../lib/test.sh"
 #
 # The script then runs again with its own network (loopback only), mounts and process ids, so every
 # port is free and no process outlives it. It starts in $tmp, which is removed afterwards unless
@@ -75,7 +75,7 @@ run_section() {
     eval "$commands"
 }
 
-repo=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
+repo=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../../..")
 export repo PATH=$PATH:/usr/sbin:/sbin
 
 if [[ -z ${STENTOR_TEST_TMP:-} ]]; then
