@@ -27,7 +27,8 @@ pub(crate) fn cargo() -> Command {
 /// Returns the command for the generators in `xtask/codegen`.
 pub(crate) fn codegen() -> Command {
     let mut command = cargo();
-    command.args(["run", "--locked", "--quiet", "--config=profile.dev.opt-level=0", "--package=xtask-codegen", "--"]);
+    command.args(["run", "--locked", "--quiet", "--config=profile.dev.opt-level=0", "--package=xtask-codegen"]);
+    command.args(["--bin=xtask-codegen", "--"]);
     command
 }
 
