@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::args::Args;
-use crate::{e2e, machine};
+use crate::{e2e, machine, packages};
 
 /// Oldest major version of Node.js that runs the tests.
 const NODE_VERSION: u32 = 20;
@@ -33,7 +33,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 }
 
 pub(crate) fn install_chromium() -> Result<()> {
-    if find_chromium().is_some() { Ok(()) } else { machine::install_packages(&["chromium"]) }
+    if find_chromium().is_some() { Ok(()) } else { packages::install(&["chromium"]) }
 }
 
 /// The programs that the tests need.

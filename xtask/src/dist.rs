@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::machine;
 use crate::native::{Libraries, Optimize};
+use crate::{machine, packages};
 
 pub(crate) const DIST: &str = "[--target TRIPLE | --programs DIR] [--no-pack]
 
@@ -26,8 +26,7 @@ pub(crate) fn dist(mut args: Args) -> Result<()> {
     let no_pack = args.flag("--no-pack");
     args.finish()?;
     if !no_pack {
-        let missing = ["help2man", "jq", "umoci"].into_iter().filter(|tool| machine::on_path(tool).is_none());
-        machine::install_packages(&missing.collect::<Vec<_>>())?;
+        packages::install_programs(&["help2man", "jq", "umoci"])?;
     }
     let programs = match programs {
         Some(dir) => dir,

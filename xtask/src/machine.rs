@@ -1,10 +1,9 @@
-//! This machine: its programs, its packages, and the cache of what is built once.
+//! This machine: its programs, and the cache of what is built once.
 
 use std::ffi::OsStr;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,8 +11,6 @@ use anyhow::{Context, Result, bail};
 
 /// C++ compilers by preference: clang builds RocksDB in half the time.
 const COMPILERS: [&str; 3] = ["clang++", "g++", "c++"];
-
-static MAY_INSTALL: AtomicBool = AtomicBool::new(true);
 
 /// Returns the root of this clone.
 pub(crate) fn workspace_root() -> PathBuf {
@@ -96,93 +93,6 @@ pub(crate) fn show(command: &Command) -> String {
     words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }
 
-/// Installs what RocksDB and its bindings need.
-pub(crate) fn install_build_tools() -> Result<()> {
-    let mut missing = Vec::new();
-    // If anything has to be installed, the faster compiler comes with it: they share most of their files.
-    let wants_clang = std::env::var_os("CXX").is_none() && on_path("clang++").is_none();
-    if cxx().is_none() || wants_clang && !has_libclang() {
-        missing.push("clang");
-    }
-    if !has_libclang() {
-        missing.push("libclang-dev");
-    }
-    if missing.is_empty() && wants_clang {
-        // Installing it is worth a few seconds, but not a password.
-        if is_root() && may_install() && on_path("apt-get").is_some() && install_packages(&["clang"]).is_ok() {
-            return Ok(());
-        }
-        println!("note: with clang installed, RocksDB would build twice as fast");
-    }
-    install_packages(&missing)
-}
-
-fn has_libclang() -> bool {
-    if std::env::var_os("LIBCLANG_PATH").is_some() {
-        return true;
-    }
-    let holds_libclang = |dir: &Path| {
-        std::fs::read_dir(dir)
-            .is_ok_and(|entries| entries.flatten().any(|e| is_libclang(&e.file_name().to_string_lossy())))
-    };
-    let system =
-        ["/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"];
-    if system.iter().any(|dir| holds_libclang(Path::new(dir))) {
-        return true;
-    }
-    std::fs::read_dir("/usr/lib").is_ok_and(|entries| {
-        entries
-            .flatten()
-            .any(|e| e.file_name().to_string_lossy().starts_with("llvm") && holds_libclang(&e.path().join("lib")))
-    })
-}
-
-/// Matches the library with the C interface in any version, but not the C++ one, which bindings can't use.
-fn is_libclang(name: &str) -> bool {
-    let of_a_version = name.starts_with("libclang-") && !name.starts_with("libclang-cpp");
-    name.starts_with("libclang.so") || of_a_version && name.contains(".so")
-}
-
-/// Makes every later installation of system packages fail with the command for it.
-pub(crate) fn forbid_installs() {
-    MAY_INSTALL.store(false, Ordering::Relaxed);
-}
-
-pub(crate) fn may_install() -> bool {
-    MAY_INSTALL.load(Ordering::Relaxed)
-}
-
-/// Installs Debian packages with apt-get, as root or with sudo, after printing the command.
-pub(crate) fn install_packages(missing: &[&str]) -> Result<()> {
-    install_packages_after("", missing)
-}
-
-/// Like [`install_packages`], with shell commands that run `before` it, as root.
-pub(crate) fn install_packages_after(before: &str, missing: &[&str]) -> Result<()> {
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let names = missing.join(", ");
-    if on_path("apt-get").is_none() {
-        bail!("missing: {names}; install them with this system's package manager");
-    }
-    let install = "apt-get update && apt-get install --yes --no-install-recommends";
-    let line = as_root(&format!("{before}{install} {}", missing.join(" ")));
-    if !may_install() {
-        bail!("missing: {names}. Install with: {line}");
-    }
-    println!("$ {line}");
-    // apt-get must not ask questions in CI.
-    run(Command::new("sh").arg("-c").arg(&line).env("DEBIAN_FRONTEND", "noninteractive"))
-        .with_context(|| format!("{names} could not be installed"))
-}
-
-/// Returns the command with sudo if this user needs it.
-pub(crate) fn as_root(line: &str) -> String {
-    let sudo = if is_root() { "" } else { "sudo " };
-    format!("{sudo}sh -c '{line}'")
-}
-
 pub(crate) fn is_root() -> bool {
     Command::new("id").arg("-u").output().is_ok_and(|output| output.stdout == b"0\n")
 }
@@ -223,16 +133,6 @@ pub(crate) fn remove_dir(dir: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn libclang_is_distinguished_from_similar_files() {
-        for name in ["libclang.so", "libclang.so.1", "libclang-14.so.1", "libclang-14.so.14.0.6"] {
-            assert!(is_libclang(name), "{name}");
-        }
-        for name in ["libclang-cpp.so.14", "libclang-cpp14.so", "libclang_rt.asan.so", "libclang-14.a"] {
-            assert!(!is_libclang(name), "{name}");
-        }
-    }
 
     #[test]
     fn a_cached_directory_appears_only_when_it_is_complete() {

@@ -14,6 +14,7 @@ mod layers;
 mod machine;
 mod msrv;
 mod native;
+mod packages;
 mod peers;
 mod postgresql;
 mod progress;
@@ -84,7 +85,7 @@ fn run() -> Result<()> {
         }
         Some(task) => {
             if args.flag("--no-install") {
-                machine::forbid_installs();
+                packages::forbid_installs();
             }
             (task.run)(args)?;
         }
@@ -99,7 +100,9 @@ fn print_help() {
     for task in TASKS.iter().filter(|task| !task.about.is_empty()) {
         println!("  {:<12}{}", task.name, task.about);
     }
-    println!("\nMissing system packages are installed. With --no-install, the command for that is only printed.");
+    println!(
+        "\nMissing system packages are installed with apt. Elsewhere, or with --no-install, the command is printed."
+    );
 }
 
 fn proto(args: Args) -> Result<()> {

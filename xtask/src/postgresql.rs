@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::machine;
+use crate::{machine, packages};
 
 /// Not PostgreSQL's default, which another server may have.
 const PORT: u16 = 25_432;
@@ -33,7 +33,7 @@ pub(crate) fn install() -> Result<PathBuf> {
         let dir = "/etc/postgresql-common/createcluster.d";
         let setting = format!("{dir}/stentor.conf");
         let before = format!("trap \"rm {setting}\" EXIT; mkdir -p {dir}; echo create_main_cluster=false >{setting}; ");
-        machine::install_packages_after(&before, &["postgresql"])?;
+        packages::install_after(&before, &["postgresql"])?;
     }
     programs().context("cannot find PostgreSQL: put the directory of its program `postgres` on the path")
 }

@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 
 pub(crate) use self::rocksdb::Optimize;
 use crate::args::Args;
-use crate::{cargo, machine};
+use crate::{cargo, machine, packages};
 
 pub(crate) const USAGE: &str = "[--stock]
 
@@ -61,7 +61,7 @@ impl Libraries {
             println!("RocksDB can be built in advance only on Linux. Cargo will build it, which is slow");
             return Ok(Libraries { sources: None });
         }
-        let (installed, metadata) = machine::both(machine::install_build_tools, cargo::metadata);
+        let (installed, metadata) = machine::both(packages::install_build_tools, cargo::metadata);
         let ((), metadata) = (installed?, metadata?);
         let source = |name| {
             let manifest = cargo::package(&metadata, name)?["manifest_path"].as_str().map(Path::new);
@@ -89,7 +89,7 @@ impl Libraries {
         anyhow::ensure!(Path::new(std.trim_end()).is_dir(), "Rust lacks a target: rustup target add {target}");
         // clang takes the headers and libraries from this compiler.
         if machine::on_path(&format!("{host}-g++")).is_none() || machine::on_path("clang++").is_none() {
-            machine::install_packages(&["clang", &format!("g++-{}", host.replace('_', "-"))])?;
+            packages::install(&["clang", &format!("g++-{}", host.replace('_', "-"))])?;
         }
         sources.compiler = Compiler::new(vec!["clang++".into(), format!("--target={host}")], Some(host.clone()))?;
         cargo.args(["--target", target, "--config", &format!("target.{target}.linker='{host}-gcc'")]);

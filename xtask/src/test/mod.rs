@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use self::report::Report;
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::{console, machine, native, peers, postgresql};
+use crate::{console, machine, native, packages, peers, postgresql};
 
 pub(crate) const USAGE: &str = "[--full] [--seed N] [FILTER]
 
@@ -85,6 +85,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 
 /// Installs what it can. The tests that need a missing peer are counted as skipped.
 fn install_peers(is_full: bool) {
+    packages::forbid_prompts();
     for name in peers::names().filter(|name| is_full || peers::QUICK.contains(name)) {
         if let Err(error) = peers::install(name) {
             println!("warning: {error:#}");
@@ -194,7 +195,7 @@ impl Suite {
                 let mut xtask = Command::new(std::env::current_exe().context("cannot find xtask")?);
                 report.run_program(
                     words[0],
-                    xtask.args(words).args((!machine::may_install()).then_some("--no-install")),
+                    xtask.args(words).args((!packages::may_install()).then_some("--no-install")),
                 )?;
             }
         } else {
