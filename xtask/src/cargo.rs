@@ -8,13 +8,23 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use crate::machine;
+use crate::{machine, native, protoc};
 
 /// Returns a command for the cargo that runs this program, in the workspace.
 pub(crate) fn cargo() -> Command {
-    let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(program);
+    in_workspace(Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())))
+}
+
+/// Gives a command the directory and the environment in which cargo builds this workspace.
+pub(crate) fn in_workspace(mut command: Command) -> Command {
     command.current_dir(machine::workspace_root());
+    // Cargo before 1.94 doesn't read `.cargo/native.toml`. Later versions have put its values into our environment,
+    // where they would override the file after we have changed it.
+    command.envs(native::variables());
+    match protoc::substitute() {
+        Some(protoc) => command.env("PROTOC", protoc),
+        None => command.env_remove("PROTOC"),
+    };
     // Remove variables that describe this program's own package.
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|n| n.starts_with("CARGO_PKG_") || n.starts_with("CARGO_MANIFEST_")) {

@@ -2,12 +2,11 @@
 
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::native::{Libraries, Optimize};
-use crate::{machine, packages};
+use crate::{machine, native, packages};
 
 pub(crate) const DIST: &str = "[--target TRIPLE | --programs DIR] [--no-pack]
 
@@ -47,15 +46,43 @@ fn script(name: &str) -> Command {
     Command::new(machine::workspace_root().join("xtask").join(name))
 }
 
-/// Builds the programs of some packages with all of RocksDB optimised, for this machine or for `target`.
-pub(crate) fn build(packages: &[&str], target: Option<&str>) -> Result<Programs> {
-    let mut libraries = Libraries::prepare()?;
+/// Builds the programs of some crates, for this machine or for `target`. RocksDB and jemalloc are built by their own
+/// crates, from unchanged sources.
+pub(crate) fn build(crates: &[&str], target: Option<&str>) -> Result<Programs> {
+    packages::install_build_tools()?;
+    packages::install_programs(&["make"])?;
+    let root = machine::workspace_root();
     let mut command = cargo::cargo();
     command.args(["build", "--locked", "--profile=dist", "--bins"]);
-    if let Some(target) = target.filter(|&target| target != format!("{}-unknown-linux-gnu", std::env::consts::ARCH)) {
-        libraries.cross_compile(target, &mut command)?;
+    command.args(crates.iter().flat_map(|name| ["--package", name]));
+    // Inside the clone, cargo would set these variables again from `.cargo/native.toml`.
+    command.env_remove(native::ROCKSDB).env_remove(native::JEMALLOC).current_dir(root.join(".."));
+    command.arg("--manifest-path").arg(root.join("Cargo.toml")).arg("--target-dir").arg(cargo::target_dir()?);
+    command.envs(machine::cxx().map(|words| ("CXX", words.join(" "))));
+
+    let arch = match target {
+        Some(target) => target.trim_end_matches("-unknown-linux-gnu"),
+        None => std::env::consts::ARCH,
+    };
+    if arch != std::env::consts::ARCH {
+        cross_compile(arch, &mut command)?;
     }
-    libraries.build_jemalloc()?;
-    command.envs(libraries.build_rocksdb(Optimize::Everything)?.map(|dir| ("ROCKSDB_LIB_DIR", dir)));
-    cargo::programs_of(command.args(packages.iter().flat_map(|package| ["--package", package])))
+    // The profile's debug information is meant for Rust.
+    command.env("CXXFLAGS", format!("-g0 {}", native::cpu_flags(arch).join(" ")));
+    // Kernels for Arm have pages of up to 64 KiB, and jemalloc aborts if they are larger than it was built for.
+    command.envs((arch == "aarch64").then_some(("JEMALLOC_SYS_WITH_LG_PAGE", "16")));
+    cargo::programs_of(&mut command)
+}
+
+/// Makes cargo build for Linux on another processor.
+fn cross_compile(arch: &str, cargo: &mut Command) -> Result<()> {
+    ensure!(["x86_64", "aarch64"].contains(&arch), "unsupported --target: see --help");
+    let target = format!("{arch}-unknown-linux-gnu");
+    // clang takes the headers and libraries from this compiler.
+    if machine::on_path(&format!("{arch}-linux-gnu-g++")).is_none() || machine::on_path("clang++").is_none() {
+        packages::install(&["clang", &format!("g++-{}-linux-gnu", arch.replace('_', "-"))])?;
+    }
+    cargo.args(["--target", &target, "--config", &format!("target.{target}.linker='{arch}-linux-gnu-gcc'")]);
+    cargo.env("CXX", "clang++");
+    Ok(())
 }

@@ -18,6 +18,7 @@ mod packages;
 mod peers;
 mod postgresql;
 mod progress;
+mod protoc;
 mod serve;
 mod test;
 
@@ -87,6 +88,7 @@ fn run() -> Result<()> {
             if args.flag("--no-install") {
                 packages::forbid_installs();
             }
+            protoc::ensure()?;
             (task.run)(args)?;
         }
         None if name == "help" || name == "--help" || name == "-h" => print_help(),

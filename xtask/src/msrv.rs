@@ -25,8 +25,8 @@ pub(crate) fn run(args: Args) -> Result<()> {
     };
     let toolchain = toolchain(&toolchains, &minimum_version)
         .with_context(|| format!("Rust {minimum_version} is missing: rustup toolchain install {minimum_version}"))?;
-    let mut check = Command::new("rustup");
-    check.args(["run", toolchain, "cargo", "check", "--locked", FEATURES]).current_dir(machine::workspace_root());
+    let mut check = cargo::in_workspace(Command::new("rustup"));
+    check.args(["run", toolchain, "cargo", "check", "--locked", FEATURES]);
     check.args(PACKAGES.map(|package| format!("--package={package}")));
     // Clear the variable, so that this cargo uses its own compiler.
     machine::run(check.env_remove("RUSTC").env_remove("CARGO"))?;

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::native::{Libraries, Optimize};
+use crate::native::Libraries;
 use crate::progress::Progress;
 use crate::{machine, postgresql};
 
@@ -67,7 +67,7 @@ fn build_server(mut progress: Progress) -> Result<PathBuf> {
     let libraries = progress.step("installing a compiler and downloading crates", Libraries::prepare)?;
     // Only the linker needs RocksDB, so it is compiled in the background.
     std::thread::scope(|scope| {
-        let rocksdb = scope.spawn(|| libraries.build_rocksdb(Optimize::HotPaths));
+        let rocksdb = scope.spawn(|| libraries.build_rocksdb());
         progress.step("compiling jemalloc", || libraries.build_jemalloc())?;
         progress.step("compiling the crates", || build(&["--package=stentor-server", "--lib"]))?;
         progress.step("compiling the rest of RocksDB", || machine::join(rocksdb))

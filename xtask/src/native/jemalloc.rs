@@ -39,9 +39,9 @@ pub(super) fn build(source: &Path, compiler: &Compiler, dir: &Path) -> Result<()
     machine::run(Command::new("cp").arg("-R").arg(source.join("jemalloc")).arg(&work))?;
     std::fs::copy(source.join("configure/configure"), work.join("configure"))?;
     let mut configure = Command::new("sh");
-    configure.arg("configure").args(CONFIGURE).args(compiler.host.iter().map(|host| format!("--host={host}")));
+    configure.arg("configure").args(CONFIGURE);
     // Kernels for Arm have pages of up to 64 KiB, and jemalloc aborts if they are larger than it was built for.
-    configure.args(compiler.builds_for("aarch64").then_some("--with-lg-page=16"));
+    configure.args(cfg!(target_arch = "aarch64").then_some("--with-lg-page=16"));
     machine::capture(configure.current_dir(&work))?;
 
     let mut files: Vec<PathBuf> = std::fs::read_dir(work.join("src"))?.flatten().map(|file| file.path()).collect();
@@ -55,6 +55,6 @@ pub(super) fn build(source: &Path, compiler: &Compiler, dir: &Path) -> Result<()
         command
     };
     run_all(files.iter().map(compile).collect())?;
-    machine::run(compiler.tool("ar").arg("crs").arg(dir.join(LIBRARY)).args(objects))?;
+    machine::run(Command::new("ar").arg("crs").arg(dir.join(LIBRARY)).args(objects))?;
     machine::remove_dir(&work)
 }

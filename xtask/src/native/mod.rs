@@ -2,6 +2,7 @@
 //!
 //! Their crates would build them again for each profile and clone, and take several times as long for it. Both crates
 //! accept a prebuilt library through an environment variable, which `.cargo/native.toml` sets for plain cargo too.
+//! These builds are for development only: releases use those of the crates.
 
 mod jemalloc;
 mod rocksdb;
@@ -11,15 +12,25 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 
-pub(crate) use self::rocksdb::Optimize;
+pub(crate) use self::rocksdb::cpu_flags;
 use crate::args::Args;
-use crate::{cargo, machine, packages};
+use crate::{cargo, machine, packages, protoc};
 
 pub(crate) const USAGE: &str = "[--stock]
 
-  --stock  Let the crates build their libraries themselves again";
+  --stock  Let the crates build their libraries themselves again
+
+If ROCKSDB_LIB_DIR names the directory of an installed RocksDB, that one is used.";
+
+/// Makes librocksdb-sys link the library in this directory.
+pub(crate) const ROCKSDB: &str = "ROCKSDB_LIB_DIR";
+/// Makes tikv-jemalloc-sys link this library.
+pub(crate) const JEMALLOC: &str = "JEMALLOC_OVERRIDE";
+
+/// Directory of the libraries in the cache.
+const CACHE: &str = "native";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
     let stock = args.flag("--stock");
@@ -36,115 +47,129 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 /// Builds the libraries if necessary, and makes this clone use them.
 pub(crate) fn ensure() -> Result<()> {
     let libraries = Libraries::prepare()?;
-    let (rocksdb, jemalloc) =
-        machine::both(|| libraries.build_rocksdb(Optimize::HotPaths), || libraries.build_jemalloc());
+    let (rocksdb, jemalloc) = machine::both(|| libraries.build_rocksdb(), || libraries.build_jemalloc());
     rocksdb.and(jemalloc)
 }
 
 /// The sources of the libraries, and their compiler.
 pub(crate) struct Libraries {
-    /// `None` on other systems than Linux, where the crates build their libraries.
-    sources: Option<Sources>,
-}
-
-struct Sources {
     compiler: Compiler,
     jemalloc: PathBuf,
     rocksdb: PathBuf,
     lz4: PathBuf,
+    /// Parent directory of the results. `None` on other systems than Linux, where the crates build their libraries.
+    cache: Option<PathBuf>,
 }
 
 impl Libraries {
     /// Installs a compiler, downloads all crates, and tells cargo where the libraries will be.
     pub(crate) fn prepare() -> Result<Libraries> {
-        if !cfg!(target_os = "linux") {
-            println!("RocksDB can be built in advance only on Linux. Cargo will build it, which is slow");
-            return Ok(Libraries { sources: None });
-        }
         let (installed, metadata) = machine::both(packages::install_build_tools, cargo::metadata);
-        let ((), metadata) = (installed?, metadata?);
+        installed?;
+        let metadata = metadata?;
         let source = |name| {
             let manifest = cargo::package(&metadata, name)?["manifest_path"].as_str().map(Path::new);
             manifest.and_then(Path::parent).map(Path::to_path_buf).context("cargo metadata has no manifest path")
         };
-        let sources = Sources {
-            compiler: Compiler::new(machine::cxx().context("no C++ compiler found: install clang")?, None)?,
+        let libraries = Libraries {
+            compiler: Compiler::new(machine::cxx().context("no C++ compiler found: install clang")?)?,
             jemalloc: source("tikv-jemalloc-sys")?,
             rocksdb: source("librocksdb-sys")?,
             lz4: source("lz4-sys")?,
+            cache: cfg!(target_os = "linux").then_some(machine::cache_dir()?.join(CACHE)),
         };
-        sources.configure_cargo()?;
-        Ok(Libraries { sources: Some(sources) })
-    }
-
-    /// Makes the libraries, and the command `cargo`, build for another processor.
-    pub(crate) fn cross_compile(&mut self, target: &str, cargo: &mut Command) -> Result<()> {
-        let sources = self.sources.as_mut().context("only Linux can cross-compile")?;
-        let host = target.replace("-unknown", "");
-        anyhow::ensure!(
-            ["x86_64-linux-gnu", "aarch64-linux-gnu"].contains(&&*host),
-            "unsupported --target: see --help"
-        );
-        let std = machine::capture(Command::new("rustc").args(["--print=target-libdir", "--target", target]))?;
-        anyhow::ensure!(Path::new(std.trim_end()).is_dir(), "Rust lacks a target: rustup target add {target}");
-        // clang takes the headers and libraries from this compiler.
-        if machine::on_path(&format!("{host}-g++")).is_none() || machine::on_path("clang++").is_none() {
-            packages::install(&["clang", &format!("g++-{}", host.replace('_', "-"))])?;
+        if let Some(installed) = installed_rocksdb() {
+            libraries.check_version(&installed)?;
+        } else if libraries.cache.is_none() {
+            println!("note: cargo builds RocksDB for each profile, unless ROCKSDB_LIB_DIR names an installed one");
         }
-        sources.compiler = Compiler::new(vec!["clang++".into(), format!("--target={host}")], Some(host.clone()))?;
-        cargo.args(["--target", target, "--config", &format!("target.{target}.linker='{host}-gcc'")]);
-        cargo.env("JEMALLOC_OVERRIDE", sources.jemalloc_dir()?.join(jemalloc::LIBRARY));
-        Ok(())
+        libraries.configure_cargo()?;
+        Ok(libraries)
     }
 
     /// Builds jemalloc, which must exist before cargo compiles its crate.
     pub(crate) fn build_jemalloc(&self) -> Result<()> {
-        let Some(sources) = &self.sources else { return Ok(()) };
-        machine::cached(&sources.jemalloc_dir()?, |dir| jemalloc::build(&sources.jemalloc, &sources.compiler, dir))
+        let Some(dir) = self.jemalloc_dir() else { return Ok(()) };
+        machine::cached(&dir, |dir| jemalloc::build(&self.jemalloc, &self.compiler, dir))
     }
 
-    /// Builds RocksDB, which must exist before cargo links a program. Returns its directory.
-    pub(crate) fn build_rocksdb(&self, optimize: Optimize) -> Result<Option<PathBuf>> {
-        let Some(sources) = &self.sources else { return Ok(None) };
-        let dir = sources.rocksdb_dir(optimize)?;
+    /// Builds RocksDB, which must exist before cargo links a program.
+    pub(crate) fn build_rocksdb(&self) -> Result<()> {
+        let Some(dir) = self.rocksdb_dir() else { return Ok(()) };
         machine::cached(&dir, |dir| {
-            println!("compiling RocksDB with {}, once for this machine", sources.compiler.words.join(" "));
-            rocksdb::build(sources, optimize, dir)
-        })?;
-        Ok(Some(dir))
+            println!("compiling RocksDB with {}, once for this machine", self.compiler.words.join(" "));
+            rocksdb::build(self, dir)
+        })
     }
-}
 
-impl Sources {
-    fn jemalloc_dir(&self) -> Result<PathBuf> {
+    /// Checks an installed RocksDB. The bindings come from the crate's own header, so the compiler can't notice if a
+    /// function of the library has other parameters.
+    fn check_version(&self, installed: &Path) -> Result<()> {
+        let wanted = rocksdb_version(&self.rocksdb.join("rocksdb")).context("librocksdb-sys has no version.h")?;
+        match installed.ancestors().find_map(rocksdb_version) {
+            Some(found) if found == wanted => println!("using RocksDB {found} in {}", installed.display()),
+            Some(found) => bail!("ROCKSDB_LIB_DIR has RocksDB {found}: install {wanted}, or unset the variable"),
+            None => println!("warning: cannot check that ROCKSDB_LIB_DIR has RocksDB {wanted}: there are no headers"),
+        }
+        Ok(())
+    }
+
+    fn jemalloc_dir(&self) -> Option<PathBuf> {
         self.cache_dir("jemalloc", (self.jemalloc.file_name(), jemalloc::RECIPE))
     }
 
-    fn rocksdb_dir(&self, optimize: Optimize) -> Result<PathBuf> {
-        self.cache_dir("rocksdb", (self.rocksdb.file_name(), self.lz4.file_name(), rocksdb::RECIPE, optimize))
+    fn rocksdb_dir(&self) -> Option<PathBuf> {
+        let inputs = (self.rocksdb.file_name(), self.lz4.file_name(), rocksdb::RECIPE);
+        self.cache_dir("rocksdb", inputs).filter(|_| installed_rocksdb().is_none())
     }
 
     /// Names a library by everything that it is made from, so that an outdated one is never used.
-    fn cache_dir(&self, name: &str, inputs: impl Hash) -> Result<PathBuf> {
+    fn cache_dir(&self, name: &str, inputs: impl Hash) -> Option<PathBuf> {
         let mut hash = DefaultHasher::new();
         (&self.compiler.version, inputs).hash(&mut hash);
-        Ok(machine::cache_dir()?.join("native").join(format!("{name}-{:016x}", hash.finish())))
+        Some(self.cache.as_ref()?.join(format!("{name}-{:016x}", hash.finish())))
     }
 
     fn configure_cargo(&self) -> Result<()> {
-        // Without ROCKSDB_STATIC, the linker finds the static library, and rustc doesn't need it before.
-        let text = format!(
-            "# Written by `cargo xtask native`. Without this file, cargo builds these libraries itself.\n\
-             [env]\nROCKSDB_LIB_DIR = {:?}\nJEMALLOC_OVERRIDE = {:?}\n",
-            self.rocksdb_dir(Optimize::HotPaths)?,
-            self.jemalloc_dir()?.join(jemalloc::LIBRARY),
-        );
+        let variables = [
+            // Without ROCKSDB_STATIC, the linker finds the static library, and rustc doesn't need it before.
+            (ROCKSDB, self.rocksdb_dir()),
+            (JEMALLOC, self.jemalloc_dir().map(|dir| dir.join(jemalloc::LIBRARY))),
+            ("PROTOC", protoc::substitute()),
+        ];
+        let mut text = String::from("# Written by `cargo xtask native`.\n[env]\n");
+        for (name, path) in variables {
+            if let Some(path) = path {
+                text += &format!("{name} = {}\n", serde_json::to_string(&path)?);
+            }
+        }
         std::fs::write(cargo_config(), text).context("cannot write .cargo/native.toml")
     }
 }
 
+/// Returns the variables in `.cargo/native.toml`.
+pub(crate) fn variables() -> Vec<(String, String)> {
+    let text = std::fs::read_to_string(cargo_config()).unwrap_or_default();
+    let pairs = text.lines().filter_map(|line| line.split_once(" = "));
+    pairs.filter_map(|(name, value)| Some((name.to_owned(), serde_json::from_str(value).ok()?))).collect()
+}
+
 fn cargo_config() -> PathBuf {
     machine::workspace_root().join(".cargo/native.toml")
+}
+
+/// Returns the directory of the RocksDB that the user has chosen.
+fn installed_rocksdb() -> Option<PathBuf> {
+    // Cargo also sets the variable for this program, from `.cargo/native.toml`.
+    let is_ours = |dir: &Path| dir.parent().is_some_and(|parent| parent.ends_with(CACHE));
+    std::env::var_os(ROCKSDB).map(PathBuf::from).filter(|dir| !is_ours(dir))
+}
+
+/// Returns the version of RocksDB's headers below `prefix`, such as `11.8`.
+fn rocksdb_version(prefix: &Path) -> Option<String> {
+    let header = std::fs::read_to_string(prefix.join("include/rocksdb/version.h")).ok()?;
+    let number = |name| header.lines().find_map(|line| line.strip_prefix("#define ROCKSDB_")?.strip_prefix(name));
+    Some(format!("{}.{}", number("MAJOR ")?, number("MINOR ")?))
 }
 
 /// A compiler for C and C++.
@@ -152,23 +177,12 @@ struct Compiler {
     /// The command, which may include a launcher: `ccache clang++`.
     words: Vec<String>,
     version: String,
-    /// The system that a cross-compiler builds for: `aarch64-linux-gnu`.
-    host: Option<String>,
 }
 
 impl Compiler {
-    fn new(words: Vec<String>, host: Option<String>) -> Result<Compiler> {
+    fn new(words: Vec<String>) -> Result<Compiler> {
         let version = machine::capture(Command::new(&words[0]).args(&words[1..]).arg("--version"))?;
-        Ok(Compiler { words, version, host })
-    }
-
-    fn builds_for(&self, arch: &str) -> bool {
-        self.host.as_deref().unwrap_or(std::env::consts::ARCH).starts_with(arch)
-    }
-
-    /// Returns the command for a program of binutils.
-    fn tool(&self, name: &str) -> Command {
-        Command::new(self.host.as_ref().map_or(name.to_owned(), |host| format!("{host}-{name}")))
+        Ok(Compiler { words, version })
     }
 
     /// Returns the command that compiles `file` to `object`.

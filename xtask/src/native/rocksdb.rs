@@ -3,27 +3,18 @@
 //! - The files are joined into a few large units, so that headers are parsed and templates are compiled a few times
 //!   instead of 350 times.
 //! - Files that Stentor never calls are left out. The C API refers to them, but the linker discards those functions.
-//! - For everyday use, only the files on the paths of reads, writes and compactions are optimised.
+//! - Only the files on the paths of reads, writes and compactions are optimised.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::{Sources, run_all};
+use super::{Libraries, run_all};
 use crate::machine;
 
 /// A change of this file causes a new build.
 pub(super) const RECIPE: &str = include_str!("rocksdb.rs");
-
-/// Which files are compiled with optimisation.
-#[derive(Clone, Copy, Hash)]
-pub(crate) enum Optimize {
-    /// The files in [`HOT`].
-    HotPaths,
-    /// All files, for production: with thousands of tables, the bookkeeping of RocksDB becomes hot too.
-    Everything,
-}
 
 /// Prefixes of the files that are left out. If the linker reports an undefined symbol of RocksDB, new code calls one of
 /// them: remove it from this list.
@@ -125,12 +116,17 @@ const FLAGS: &[&str] = &[
     "-DROCKSDB_RANGESYNC_PRESENT",
 ];
 
-/// Enables hardware CRC-32C, which every server of the last decade has.
-const CPU_FLAGS: [(&str, &str); 3] =
-    [("x86_64", "-msse4.2"), ("x86_64", "-mpclmul"), ("aarch64", "-march=armv8-a+crc+aes+crypto")];
+/// Returns the flags for hardware CRC-32C, which every server of the last decade has.
+pub(crate) fn cpu_flags(arch: &str) -> &'static [&'static str] {
+    match arch {
+        "x86_64" => &["-msse4.2", "-mpclmul"],
+        "aarch64" => &["-march=armv8-a+crc+aes+crypto"],
+        _ => &[],
+    }
+}
 
 /// Builds the library in `dir`.
-pub(super) fn build(sources: &Sources, optimize: Optimize, dir: &Path) -> Result<()> {
+pub(super) fn build(sources: &Libraries, dir: &Path) -> Result<()> {
     let root = &sources.rocksdb;
     let list = std::fs::read_to_string(root.join("rocksdb_lib_sources.txt"))
         .context("librocksdb-sys has no list of sources: its layout has changed")?;
@@ -139,22 +135,17 @@ pub(super) fn build(sources: &Sources, optimize: Optimize, dir: &Path) -> Result
     // The crate has its own copy of this file, which RocksDB's makefile generates.
     let used = used.map(|file| if file == "util/build_version.cc" { "../build_version.cc" } else { file });
     let (hot, cold): (Vec<&str>, Vec<&str>) = used.partition(|file| is_in(HOT, file));
-    let levels = match optimize {
-        Optimize::HotPaths => ["-O2", "-O0"],
-        Optimize::Everything => ["-O3", "-O3"],
-    };
 
     let work = dir.join("work");
     std::fs::create_dir(&work)?;
     let lz4 = sources.lz4.join("liblz4/lib");
     let (mut commands, mut objects) = (Vec::new(), Vec::new());
-    for (files, level) in [hot, cold].iter().zip(levels) {
+    for (files, level) in [(&hot, "-O2"), (&cold, "-O0")] {
         for text in join_files(&root.join("rocksdb"), files)? {
             let unit = work.join(format!("unit{}.cc", objects.len()));
             std::fs::write(&unit, text)?;
             let mut command = sources.compiler.compile(&unit, &unit.with_extension("o"));
-            command.arg(level).args(FLAGS);
-            command.args(CPU_FLAGS.iter().filter_map(|(arch, flag)| sources.compiler.builds_for(arch).then_some(flag)));
+            command.arg(level).args(FLAGS).args(cpu_flags(std::env::consts::ARCH));
             for include in [root, &root.join("rocksdb"), &root.join("rocksdb/include"), &lz4] {
                 command.arg("-I").arg(include);
             }
@@ -175,8 +166,8 @@ pub(super) fn build(sources: &Sources, optimize: Optimize, dir: &Path) -> Result
     // A linker keeps the first copy of an inline function. Linking the units here puts the optimised copies first.
     // The section groups have then done their job, and keeping them would cost GNU ld quadratic time.
     let (linked, flags) = (work.join("rocksdb.o"), ["-r", "--unique", "--force-group-allocation", "-o"]);
-    machine::run(sources.compiler.tool("ld").args(flags).arg(&linked).args(&objects))?;
-    machine::run(sources.compiler.tool("ar").arg("crs").arg(dir.join("librocksdb.a")).arg(linked))?;
+    machine::run(Command::new("ld").args(flags).arg(&linked).args(&objects))?;
+    machine::run(Command::new("ar").arg("crs").arg(dir.join("librocksdb.a")).arg(linked))?;
     machine::remove_dir(&work)
 }
 

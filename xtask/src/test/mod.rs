@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use self::report::Report;
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::{console, machine, native, packages, peers, postgresql};
+use crate::{console, machine, native, packages, peers, postgresql, protoc};
 
 pub(crate) const USAGE: &str = "[--full] [--seed N] [FILTER]
 
@@ -63,7 +63,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let mut suite = Suite { is_full, seed, filter, environment: Vec::new() };
     if is_full {
         // The crate etcd-client needs protoc to build.
-        suite.set("PROTOC", cargo::build("dev", &["xtask-codegen"])?.get("protoc")?);
+        suite.environment.push(("PROTOC".to_owned(), protoc::build()?.into()));
     }
     let programs = report.prepare("build", || {
         let build = || cargo::programs_of(suite.cargo(&["test", "--no-run"]).args(suite.packages()));

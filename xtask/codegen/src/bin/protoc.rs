@@ -1,4 +1,4 @@
-//! Emulates protoc's command line with protox, for the build script of the crate etcd-client, which one test uses.
+//! Emulates protoc's command line with protox, for the build scripts of the crates raft-proto and etcd-client.
 
 use std::path::PathBuf;
 
