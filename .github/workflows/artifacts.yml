@@ -15,7 +15,7 @@ jobs:
       matrix:
         target: [x86_64-unknown-linux-gnu, aarch64-unknown-linux-gnu]
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     container:
       # The programs need the glibc that they are built with. The tests boot systemd and run containers.
       image: rust:1-bookworm

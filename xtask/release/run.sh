@@ -11,7 +11,7 @@ repo=$(realpath "$(dirname "$0")/../..")
 export PATH=$PATH:/usr/sbin:${STENTOR_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/stentor}/release-tools/bin
 
 mapfile -t tests < <(basename --suffix .sh "$repo"/xtask/release/tests/*.sh)
-all=(scripts workflows dist "${tests[@]}" docs publish)
+all=(scripts workflows dist tests chaos "${tests[@]}" docs publish)
 steps=() source=() programs='' cpu=$(uname -m)
 while (($#)); do
     case $1 in
@@ -54,13 +54,16 @@ run_test() {
         STENTOR_TEST_ROOT=$(xtask/release/lib/root.sh) || return
         export STENTOR_TEST_ROOT
     fi
-    if [[ $1 == docs ]]; then
+    case $1 in
+    tests) cargo xtask test ;;
+    chaos) cargo xtask chaos --server "$STENTOR_TEST_SERVER" --minutes 5 ;;
+    docs)
         local etcd
         etcd=$(cargo xtask peers etcd-3.7 | sed -n 's/^etcd-3.7: //p') || return
         STENTOR_TEST_DEB=$(echo "$STENTOR_TEST_ARTIFACTS"/stentor_*_$arch.deb) PATH=$etcd:$PATH docs/test.sh
-    else
-        "xtask/release/tests/$1.sh"
-    fi
+        ;;
+    *) "xtask/release/tests/$1.sh" ;;
+    esac
 }
 
 run() {

@@ -62,7 +62,8 @@ pub(crate) struct Tool {
 
 impl Tool {
     pub(crate) fn ours() -> Tool {
-        Tool { path: env!("CARGO_BIN_EXE_stentorctl").into(), version: u32::MAX, ours: true }
+        let path = std::env::var_os("STENTOR_TEST_CTL").unwrap_or_else(|| env!("CARGO_BIN_EXE_stentorctl").into());
+        Tool { path: path.into(), version: u32::MAX, ours: true }
     }
 
     pub(crate) fn command(&self, endpoint: &str, args: &[&str]) -> Command {

@@ -173,7 +173,8 @@ impl Suite {
 
     /// Runs the tests that are programs of their own.
     fn run_programs(&self, programs: &Programs, report: &mut Report) -> Result<()> {
-        let (server, seed) = (programs.get("stentor")?, self.seed.unwrap_or(1).to_string());
+        let server = std::env::var_os("STENTOR_TEST_SERVER").map_or(programs.get("stentor")?, Into::into);
+        let seed = self.seed.unwrap_or(1).to_string();
         let simulation = |flags: &[&str]| -> Result<Command> {
             let mut command = Command::new(programs.get("stentor-simulation")?);
             command.args(["--from", &seed]).args(flags);

@@ -12,7 +12,7 @@ use stentor_proto::introspectionpb::{WatcherState, WatchersRequest};
 use tokio::time::{interval, timeout};
 use tonic::transport::Endpoint;
 
-use super::{STENTOR, output};
+use super::{output, stentor};
 
 /// Returns the URL of the demo, once it is ready.
 fn url_of(demo: &mut Running) -> String {
@@ -20,7 +20,7 @@ fn url_of(demo: &mut Running) -> String {
 }
 
 async fn start() -> (Running, Client, String) {
-    let mut demo = Running::start(Command::new(STENTOR).args(["demo", "--listen", "127.0.0.1:0"]));
+    let mut demo = Running::start(Command::new(stentor()).args(["demo", "--listen", "127.0.0.1:0"]));
     let url = url_of(&mut demo);
     (demo, Client::builder([&url]).call_timeout(TIMEOUT).connect().await.unwrap(), url)
 }
@@ -84,7 +84,7 @@ fn the_demo_ignores_the_environment_avoids_a_taken_port_and_leaves_nothing_behin
     // If this fails, another program has the port.
     let _taken = TcpListener::bind("127.0.0.1:2379");
     let directory = tempfile::tempdir().unwrap();
-    let mut command = Command::new(STENTOR);
+    let mut command = Command::new(stentor());
     command.arg("demo").current_dir(directory.path()).env("TMPDIR", directory.path()).envs([
         ("ETCD_DATA_DIR", "data"),
         ("ETCD_LISTEN_CLIENT_URLS", "http://0.0.0.0:0"),

@@ -20,8 +20,9 @@ mod tls;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -29,15 +30,20 @@ use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
 
-const STENTOR: &str = env!("CARGO_BIN_EXE_stentor");
 /// Maximum time from SIGTERM to the end of the process on an idle machine.
 const STOP_TIME: Duration = Duration::from_millis(1500);
 /// Number of attempts to meet it, since the machine may be busy.
 const STOP_ATTEMPTS: usize = 6;
 
+/// Returns the program under test. `cargo xtask release` sets the variable to the one that it has packed.
+fn stentor() -> &'static Path {
+    static PATH: LazyLock<Option<PathBuf>> = LazyLock::new(|| std::env::var_os("STENTOR_TEST_SERVER").map(Into::into));
+    PATH.as_deref().unwrap_or(Path::new(env!("CARGO_BIN_EXE_stentor")))
+}
+
 /// Creates a server with the default name and peer URLs, without starting it.
 fn unstarted(flags: &[&str]) -> Server {
-    let mut server = Server::new(Path::new(STENTOR), flags).unwrap();
+    let mut server = Server::new(stentor(), flags).unwrap();
     server.peer = None;
     server
 }
@@ -76,7 +82,7 @@ fn log(server: &Server) -> Vec<Value> {
 
 /// Runs a command that ends by itself, and returns its output.
 fn output(args: &[&str]) -> Output {
-    Command::new(STENTOR).env_clear().args(args).output().unwrap()
+    Command::new(stentor()).env_clear().args(args).output().unwrap()
 }
 
 async fn channel(server: &Server) -> Channel {

@@ -16,7 +16,7 @@ use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnReques
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{STENTOR, http_get, kv, refusal, start, stop, unstarted};
+use super::{http_get, kv, refusal, start, stentor, stop, unstarted};
 use crate::harness::{TIMEOUT, until};
 
 /// Number of idle connections.
@@ -212,7 +212,7 @@ async fn data_of_another_user_is_reported_with_a_chown_command() {
     fs::set_permissions(server.path(""), fs::Permissions::from_mode(0o755)).unwrap();
     // The other user may not be able to read the build directory.
     server.binary = server.path("stentor");
-    fs::copy(STENTOR, &server.binary).unwrap();
+    fs::copy(stentor(), &server.binary).unwrap();
     server.wrapper = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"].map(String::from).into();
     let error = refusal(&mut server).await["error"].to_string();
     assert!(error.contains("chown -R 65534:65534"), "{error}");

@@ -10,7 +10,7 @@ use stentor_harness::programs;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 
-use super::{STENTOR, kv, output, refusal, start, stop};
+use super::{kv, output, refusal, start, stentor, stop};
 use crate::harness::{get, put, refused, revision};
 
 const SEGMENT: &str = "0000000000000001.log";
@@ -54,7 +54,7 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Runs a command in a shell that finds our programs. Returns its output, as an error if it has failed.
 fn shell(command: &str) -> Result<String, String> {
-    let programs = format!(r#"stentor() {{ '{STENTOR}' "$@"; }}; stentorctl() {{ "$CTL" "$@"; }}"#);
+    let programs = format!(r#"stentor() {{ '{}' "$@"; }}; stentorctl() {{ "$CTL" "$@"; }}"#, stentor().display());
     let mut shell = Command::new("sh");
     shell.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     if command.contains("stentorctl") {
@@ -239,7 +239,7 @@ async fn intact_running_and_missing_data_is_left_alone() {
 
 #[tokio::test]
 async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
-    let mut servers = Server::start_cluster(Path::new(STENTOR), 2, &[]).unwrap();
+    let mut servers = Server::start_cluster(stentor(), 2, &[]).unwrap();
     fill(&servers[0], 1..=KEYS).await;
     servers.iter_mut().for_each(Server::kill);
     let server = &mut servers[0];
@@ -255,7 +255,7 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
 #[tokio::test]
 async fn a_copy_keeps_the_revisions_of_its_source() {
     let source = start(&[]);
-    let mut relay = Server::start_relay(Path::new(STENTOR), &source.endpoint(), &[]).unwrap();
+    let mut relay = Server::start_relay(stentor(), &source.endpoint(), &[]).unwrap();
     fill(&relay, 1..=KEYS).await;
     let all = RangeRequest { range_end: "l".into(), ..get("k") };
     let before = kv(&relay).await.range(all.clone()).await.unwrap().into_inner();

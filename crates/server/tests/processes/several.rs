@@ -6,7 +6,6 @@ mod restored;
 mod shrunk;
 mod strangers;
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use stentor_harness::cluster::Cluster as _;
@@ -19,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{STENTOR, stop};
+use super::{stentor, stop};
 use crate::harness::{TIMEOUT, corrupt, get, prefixed, put, revision};
 
 const ALL: &[usize] = &[0, 1, 2];
@@ -27,7 +26,7 @@ const RECEIVED: &str = "switched to the received store";
 const LINK_BROKEN: &str = "lost the connection to ";
 
 fn unstarted_three(flags: &[&str]) -> Processes {
-    Processes::new(Path::new(STENTOR), 3, flags).unwrap()
+    Processes::new(stentor(), 3, flags).unwrap()
 }
 
 fn start_three(flags: &[&str]) -> Processes {

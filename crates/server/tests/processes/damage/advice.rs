@@ -1,7 +1,6 @@
 //! Each refusal to use a data directory gives advice. These tests follow it. The table does so for `stentor salvage`.
 
 use std::fs;
-use std::path::Path;
 use std::time::Instant;
 
 use stentor_harness::process::{Peer, Server};
@@ -11,7 +10,7 @@ use stentor_proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRem
 use tokio::time::sleep;
 
 use super::files::{Harm, Part};
-use super::{POLL_INTERVAL, QUICK, SCRUBBED, STENTOR, Written, connect, failure, refusal, set_aside, start_three};
+use super::{POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, failure, refusal, set_aside, start_three, stentor};
 use crate::harness::TIMEOUT;
 use crate::processes::{start, stop, unstarted};
 
@@ -98,7 +97,7 @@ async fn a_removed_member_is_not_repaired() {
 
 #[tokio::test]
 async fn one_of_two_members_cannot_be_repaired() {
-    let mut two = Server::start_cluster(Path::new(STENTOR), 2, &QUICK).unwrap();
+    let mut two = Server::start_cluster(stentor(), 2, &QUICK).unwrap();
     let written = Written::to(&two[0]).await;
     let [damaged, intact] = &mut two[..] else { unreachable!() };
     damaged.kill();
@@ -208,9 +207,9 @@ async fn data_is_intact_after_etcd_was_started_on_it() {
 
 #[tokio::test]
 async fn a_damaged_copy_is_kept_and_a_new_one_can_be_made() {
-    let source = Server::start(Path::new(STENTOR), &[]).unwrap();
+    let source = Server::start(stentor(), &[]).unwrap();
     let written = Written::to(&source).await;
-    let mut relay = Server::start_relay(Path::new(STENTOR), &source.endpoint(), &[]).unwrap();
+    let mut relay = Server::start_relay(stentor(), &source.endpoint(), &[]).unwrap();
     stop(&mut relay).await;
     assert!(relay.data_dir().join("member").is_file(), "etcd must not start there");
     Part::Segment.damage(&relay.data_dir().join("node"), Harm::Flip);

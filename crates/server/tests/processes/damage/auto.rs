@@ -1,7 +1,6 @@
 //! `--initial-cluster-state auto`: the same flags create a cluster, and never create it a second time.
 
 use std::fs;
-use std::path::Path;
 use std::time::Instant;
 
 use stentor_harness::process::{READY, Server};
@@ -9,7 +8,7 @@ use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{MemberAddRequest, MemberListRequest};
 use tokio::time::sleep;
 
-use super::{POLL_INTERVAL, QUICK, STENTOR, Written, connect, files};
+use super::{POLL_INTERVAL, QUICK, Written, connect, files, stentor};
 use crate::harness::TIMEOUT;
 use crate::processes::http_get;
 
@@ -17,7 +16,7 @@ const AUTO: &str = "--initial-cluster-state=auto";
 const WAITING: &str = "waiting until its cluster runs";
 
 fn unstarted(members: usize) -> Vec<Server> {
-    Server::new_cluster(Path::new(STENTOR), members, &[QUICK[0], QUICK[1], AUTO]).unwrap()
+    Server::new_cluster(stentor(), members, &[QUICK[0], QUICK[1], AUTO]).unwrap()
 }
 
 fn lose_data(server: &mut Server) {

@@ -1,7 +1,5 @@
 //! Members that go back to older copies of their whole directories, as with snapshots of volumes.
 
-use std::path::Path;
-
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{Processes, READY, Server};
 use stentor_proto::etcdserverpb::StatusRequest;
@@ -11,7 +9,7 @@ use stentor_proto::peerpb::peer_client::PeerClient;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-use super::{POLL_INTERVAL, QUICK, STENTOR, Written, connect, files, replace, set_aside, start_three};
+use super::{POLL_INTERVAL, QUICK, Written, connect, files, replace, set_aside, start_three, stentor};
 use crate::harness::TIMEOUT;
 use crate::processes::stop;
 
@@ -51,7 +49,7 @@ async fn take_outdated_copy(three: &mut [Server], member: usize, written: &mut W
 
 /// Returns a cluster whose first member is down, with writes that the others have replaced, and what those have.
 async fn with_abandoned_history() -> (Vec<Server>, Written) {
-    let mut three = Processes::new(Path::new(STENTOR), 3, &QUICK).unwrap().start().unwrap();
+    let mut three = Processes::new(stentor(), 3, &QUICK).unwrap().start().unwrap();
     let mut written = Written::to(&three[0]).await;
     let leader = three.leader(&[0, 1, 2]).await.unwrap();
     let mut three = std::mem::take(&mut three.servers);

@@ -24,7 +24,7 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
-use super::{STENTOR, log};
+use super::{log, stentor};
 use crate::harness::{TIMEOUT, prefixed, put, revision};
 
 /// Short timeouts, since a repair waits for several of them.
@@ -119,7 +119,7 @@ fn connect(server: &Server) -> Channel {
 }
 
 fn start_three() -> Vec<Server> {
-    Server::start_cluster(Path::new(STENTOR), 3, &QUICK).unwrap()
+    Server::start_cluster(stentor(), 3, &QUICK).unwrap()
 }
 
 /// Returns the folders with the files that repairs have moved aside.
@@ -164,7 +164,7 @@ fn salvage(server: &Server, advice: &str) -> Result<String> {
     };
     let mut shell = Command::new("sh");
     shell.envs(server.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let output = shell.arg("-c").arg(format!("\"$0\" salvage {arguments}")).arg(STENTOR).output()?;
+    let output = shell.arg("-c").arg(format!("\"$0\" salvage {arguments}")).arg(stentor()).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
 }

@@ -1,7 +1,6 @@
 //! Repairs: what they wait for, and what they leave behind.
 
 use std::fs;
-use std::path::Path;
 
 use stentor_harness::process::{Peer, READY, Server};
 use stentor_harness::skip;
@@ -9,7 +8,7 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::Code;
 
 use super::files::{Harm, Part, named};
-use super::{QUICK, STENTOR, Written, connect, replace, set_aside, start_three};
+use super::{QUICK, Written, connect, replace, set_aside, start_three, stentor};
 use crate::harness::get;
 use crate::processes::{http_get, stop};
 
@@ -75,7 +74,7 @@ async fn a_lost_directory_or_that_of_another_member_is_replaced() {
 #[tokio::test]
 async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_system() {
     let Ok(other_disk) = tempfile::tempdir_in("/dev/shm") else { return skip("there is no /dev/shm") };
-    let mut three = Server::new_cluster(Path::new(STENTOR), 3, &QUICK).unwrap();
+    let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
     three[0].flags.push(format!("--wal-dir={}", other_disk.path().display()));
     Server::start_all(&mut three).unwrap();
     let written = Written::to(&three[0]).await;
@@ -92,9 +91,9 @@ async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_syste
 
 #[tokio::test]
 async fn a_member_of_a_relay_is_repaired_by_the_others() {
-    let source = Server::start(Path::new(STENTOR), &[]).unwrap();
+    let source = Server::start(stentor(), &[]).unwrap();
     let written = Written::to(&source).await;
-    let mut three = Server::new_cluster(Path::new(STENTOR), 3, &QUICK).unwrap();
+    let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
     three.iter_mut().for_each(|member| member.source = Some(source.endpoint()));
     Server::start_all(&mut three).unwrap();
     three[0].kill();

@@ -1,6 +1,5 @@
 //! Small faults in stores whose log no longer has the writes.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -18,7 +17,7 @@ use tokio::time::sleep;
 
 use super::files::{self, Harm, Part};
 use super::{
-    POLL_INTERVAL, QUICK, SCRUBBED, STENTOR, Written, connect, refusal, replace, salvage, set_aside, start_three,
+    POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, refusal, replace, salvage, set_aside, start_three, stentor,
 };
 use crate::harness::{TIMEOUT, get, refused};
 use crate::history::value_at;
@@ -111,7 +110,7 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
     if !preload::WORKS {
         return skip("there is no LD_PRELOAD");
     }
-    let mut three = Server::new_cluster(Path::new(STENTOR), 3, &QUICK).unwrap();
+    let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
     preload::add_to(&mut three);
     Server::start_all(&mut three).unwrap();
     let (mut written, _) = write_twice(&three[0]).await;
@@ -143,7 +142,7 @@ async fn a_cluster_recovers_from_passing_read_errors_on_all_members() {
     if !preload::WORKS {
         return skip("there is no LD_PRELOAD");
     }
-    let mut three = Server::new_cluster(Path::new(STENTOR), 3, &QUICK).unwrap();
+    let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
     preload::add_to(&mut three);
     Server::start_all(&mut three).unwrap();
     let (mut written, _) = write_twice(&three[0]).await;

@@ -21,7 +21,7 @@ use stentor_state::Store;
 use tokio::time::sleep;
 
 use super::files::{self, HARMS, Harm, PARTS, Part};
-use super::{POLL_INTERVAL, QUICK, SCRUBBED, STENTOR, Written, connect, failure, replace, salvage, set_aside};
+use super::{POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, failure, replace, salvage, set_aside, stentor};
 use crate::harness::{TIMEOUT, quick_or_full};
 use crate::history::value_at;
 use crate::processes::preload;
@@ -74,7 +74,7 @@ struct Subject {
 
 impl Subject {
     async fn start(lane: Lane) -> Subject {
-        let mut servers = Server::new_cluster(Path::new(STENTOR), lane.members, &FLAGS).unwrap();
+        let mut servers = Server::new_cluster(stentor(), lane.members, &FLAGS).unwrap();
         preload::add_to(&mut servers);
         Server::start_all(&mut servers).unwrap();
         let mut written = Written::default();

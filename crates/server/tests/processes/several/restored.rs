@@ -17,7 +17,7 @@ use tokio_stream::StreamExt as _;
 
 use super::{put_until_done, start_three, until_logged};
 use crate::harness::{TIMEOUT, get, put, revision};
-use crate::processes::{STENTOR, channel, kv, start};
+use crate::processes::{channel, kv, start, stentor};
 
 const REFUSED: &str = "not serving clients, because";
 const FAST: &[&str] = &["--heartbeat-interval=30", "--election-timeout=300"];
@@ -218,8 +218,7 @@ async fn a_relay_takes_scheduled_snapshots_once_it_is_promoted_and_they_can_be_r
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_is_added_after_a_restore_joins_with_auto() {
-    let mut two =
-        Server::new_cluster(Path::new(STENTOR), 2, &[FAST[0], FAST[1], "--initial-cluster-state=auto"]).unwrap();
+    let mut two = Server::new_cluster(stentor(), 2, &[FAST[0], FAST[1], "--initial-cluster-state=auto"]).unwrap();
     two[0].peer = two[0].peer.take().map(|peer| Peer::alone(&peer.name, &peer.url));
     two[0].restart().unwrap();
     put_until_done(&mut kv(&two[0]).await, "k", "saved").await;
