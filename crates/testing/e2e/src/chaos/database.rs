@@ -10,8 +10,8 @@ use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::Postgres;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{MEMBERS, POLL_INTERVAL, TIMEOUT};
 use super::load::Shared;
+use super::testbed::{MEMBERS, POLL_INTERVAL, TIMEOUT};
 
 /// The standby reconnects soon after a restart of the primary.
 const SETTINGS: [&str; 1] = ["wal_retrieve_retry_interval = 100ms"];

@@ -10,8 +10,8 @@ use stentor_checks::workload::ROOT;
 use stentor_harness::cluster::Cluster as _;
 use stentor_proto::etcdserverpb::{HashKvRequest, RangeRequest};
 
-use super::cluster::{Cluster, TIMEOUT};
 use super::load::{Load, Shared};
+use super::testbed::{TIMEOUT, Testbed};
 use super::watches;
 use crate::client::Client;
 use crate::crash::Report;
@@ -35,44 +35,44 @@ pub(super) fn load_effects(shared: &Shared) -> Vec<(&'static str, u64)> {
 }
 
 /// Returns counters of effects other than faults.
-fn count_effects(shared: &Shared, cluster: &Cluster) -> Result<Vec<(&'static str, u64)>> {
+fn count_effects(shared: &Shared, testbed: &Testbed) -> Result<Vec<(&'static str, u64)>> {
     let mut effects = load_effects(shared);
-    effects.push(("leader changes", cluster.leaders.len().saturating_sub(1) as u64));
-    effects.extend(match &cluster.database {
+    effects.push(("leader changes", testbed.leaders.len().saturating_sub(1) as u64));
+    effects.extend(match &testbed.database {
         None => [
-            ("messages dropped or delayed by links", cluster.processes.network().disruptions()),
-            ("snapshots received", cluster.logged("switched to the received store")?),
-            ("handed over", cluster.logged("transferred leadership to")?),
+            ("messages dropped or delayed by links", testbed.processes.network().disruptions()),
+            ("snapshots received", testbed.logged("switched to the received store")?),
+            ("handed over", testbed.logged("transferred leadership to")?),
         ],
         Some(_) => [
-            ("sessions of lost members ended", cluster.logged("ended a session of PostgreSQL")?),
-            ("snapshots written", cluster.logged("wrote a snapshot to the database")?),
-            ("snapshots loaded", cluster.logged("loading a snapshot from the database")?),
+            ("sessions of lost members ended", testbed.logged("ended a session of PostgreSQL")?),
+            ("snapshots written", testbed.logged("wrote a snapshot to the database")?),
+            ("snapshots loaded", testbed.logged("loading a snapshot from the database")?),
         ],
     });
     Ok(effects)
 }
 
 /// Returns the expected situations that the run didn't reach.
-pub(super) fn missing(shared: &Shared, cluster: &Cluster) -> Result<Vec<&'static str>> {
-    let zero = count_effects(shared, cluster)?.into_iter().filter(|(_, count)| *count == 0);
+pub(super) fn missing(shared: &Shared, testbed: &Testbed) -> Result<Vec<&'static str>> {
+    let zero = count_effects(shared, testbed)?.into_iter().filter(|(_, count)| *count == 0);
     Ok(zero.map(|(name, _)| name).collect())
 }
 
 /// Stops the load and compares all responses with what the members have published and contain.
-pub(super) async fn check(cluster: &Cluster, load: Load, mut report: Report) -> Result<Report> {
+pub(super) async fn check(testbed: &Testbed, load: Load, mut report: Report) -> Result<Report> {
     let shared = load.finish().await?;
-    ensure!(cluster.logged("internal error")? == 0, "a member has violated an invariant: see the logs");
+    ensure!(testbed.logged("internal error")? == 0, "a member has violated an invariant: see the logs");
     check_observations(&shared, &mut report)?;
     let mut hashes = Vec::new();
-    for member in &cluster.members {
+    for member in &testbed.members {
         check_content(&shared, &member.client, &mut report).await.context(member.name.clone())?;
         let request = HashKvRequest { revision: shared.lock().log.revision };
         let hash = member.client.maintenance.clone().hash_kv(request).await?.into_inner();
         hashes.push((hash.hash, hash.compact_revision));
     }
     ensure!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "HashKV differs: {hashes:?}");
-    for (name, count) in count_effects(&shared, cluster)? {
+    for (name, count) in count_effects(&shared, testbed)? {
         report.add(name, count as usize);
     }
     Ok(report)

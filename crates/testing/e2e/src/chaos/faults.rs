@@ -11,9 +11,9 @@ use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{Cluster, MEMBERS, TIMEOUT};
 use super::database::DatabaseFault;
 use super::load::Load;
+use super::testbed::{MEMBERS, TIMEOUT, Testbed};
 
 /// Delay of each packet on a slow link.
 const SLOW_LINK: Mode = Mode::Slow(Duration::from_millis(40));
@@ -169,13 +169,13 @@ impl Fault {
 
 /// Injects a fault for some time, then ends it.
 pub(super) async fn inject(
-    cluster: &mut Cluster,
+    testbed: &mut Testbed,
     load: &Load,
     fault: Fault,
     lasts: Duration,
     rng: &mut StdRng,
 ) -> Result<()> {
-    let leader = cluster.leader().await?;
+    let leader = testbed.leader().await?;
     let other = (leader + rng.random_range(1..MEMBERS)) % MEMBERS;
     let pick = |target| if matches!(target, FaultTarget::Leader) { leader } else { other };
     let pick_all = |target| match target {
@@ -186,33 +186,33 @@ pub(super) async fn inject(
     match fault {
         Fault::Kill(target) | Fault::Wipe(target) => {
             let target = pick_all(target);
-            target.iter().for_each(|n| cluster.processes[*n].kill());
+            target.iter().for_each(|n| testbed.processes[*n].kill());
             if matches!(fault, Fault::Wipe(_)) {
-                target.iter().try_for_each(|n| std::fs::remove_dir_all(cluster.processes[*n].data_dir()))?;
+                target.iter().try_for_each(|n| std::fs::remove_dir_all(testbed.processes[*n].data_dir()))?;
             }
             sleep(lasts).await;
-            target.iter().try_for_each(|n| cluster.processes.spawn(*n))?;
+            target.iter().try_for_each(|n| testbed.processes.spawn(*n))?;
         }
         Fault::Pause(target) => {
-            let member = &cluster.processes[pick(target)];
+            let member = &testbed.processes[pick(target)];
             member.signal(Signal::STOP)?;
             sleep(lasts).await;
             member.signal(Signal::CONT)?;
         }
         Fault::Stop => {
-            let status = cluster.processes[leader].stop().await?;
+            let status = testbed.processes[leader].stop().await?;
             ensure!(status.success(), "m{leader} has ended with {status} after SIGTERM");
-            cluster.processes.spawn(leader)?;
+            testbed.processes.spawn(leader)?;
         }
-        Fault::FullDisk(target) => fill_disk(cluster, load, pick(target)).await?,
+        Fault::FullDisk(target) => fill_disk(testbed, load, pick(target)).await?,
         Fault::CutOff(target, mode) => {
-            let (database, target) = (cluster.database()?, pick_all(target));
+            let (database, target) = (testbed.database()?, pick_all(target));
             target.iter().for_each(|n| database.set_links(*n, mode));
             sleep(lasts).await;
             target.iter().for_each(|n| database.heal(*n));
         }
         Fault::CutAnywhere => {
-            let (database, until) = (cluster.database()?, Instant::now() + lasts);
+            let (database, until) = (testbed.database()?, Instant::now() + lasts);
             while Instant::now() < until {
                 let link = database.link(rng.random_range(0..MEMBERS)).await?;
                 match rng.random_ratio(1, 4) {
@@ -223,9 +223,9 @@ pub(super) async fn inject(
                 database.check_sessions().await?;
             }
         }
-        Fault::Vanish(most) => vanish(cluster, load, rng.random_range(0..MEMBERS), rng.random_range(1..=most)).await?,
+        Fault::Vanish(most) => vanish(testbed, load, rng.random_range(0..MEMBERS), rng.random_range(1..=most)).await?,
         Fault::Database(fault) => {
-            cluster.database()?.inject(fault, lasts, rng.random_range(0..MEMBERS), &load.shared).await?;
+            testbed.database()?.inject(fault, lasts, rng.random_range(0..MEMBERS), &load.shared).await?;
         }
         Fault::OneWay(_)
         | Fault::DisconnectPair
@@ -233,7 +233,7 @@ pub(super) async fn inject(
         | Fault::DropIncoming(_)
         | Fault::Isolate(_)
         | Fault::DisconnectAll => {
-            let network = cluster.processes.network();
+            let network = testbed.processes.network();
             let before = network.disruptions();
             let between = if rng.random() { (leader, other) } else { (other, leader) };
             for (from, to, mode) in directions(fault, between, pick) {
@@ -262,7 +262,7 @@ async fn until_cut(link: &Proxy) -> Result<()> {
 }
 
 /// Kills a member whose append lacks its last bytes. Each of the others must soon write again.
-async fn vanish(cluster: &mut Cluster, load: &Load, target: usize, lost_bytes: usize) -> Result<()> {
+async fn vanish(testbed: &mut Testbed, load: &Load, target: usize, lost_bytes: usize) -> Result<()> {
     const KEY: &str = "/vanished";
     let write = async |member: usize| {
         let put = |value| ClientRequest::Put { key: KEY.to_owned(), value, lease: 0 };
@@ -270,19 +270,19 @@ async fn vanish(cluster: &mut Cluster, load: &Load, target: usize, lost_bytes: u
             sleep(RETRY_INTERVAL).await;
         }
     };
-    let link = cluster.database()?.link(target).await?;
+    let link = testbed.database()?.link(target).await?;
     link.sever(KEY, lost_bytes);
     tokio::select! {
         cut = until_cut(link) => cut?,
         () = async { loop { write(target).await } } => {}
     }
-    cluster.processes[target].kill();
+    testbed.processes[target].kill();
     let writes = async { tokio::join!(write((target + 1) % MEMBERS), write((target + 2) % MEMBERS)) };
     ensure!(
         timeout(RESUME_TIME, writes).await.is_ok(),
         "writes haven't resumed {RESUME_TIME:?} after the loss of m{target}"
     );
-    cluster.processes.spawn(target)
+    testbed.processes.spawn(target)
 }
 
 /// Returns the affected directions of links: sender, receiver and mode.
@@ -306,26 +306,26 @@ fn directions(
 
 /// Fills a disk. The member must report this and acknowledge no writes, while the others continue. Once there is space
 /// again, it must accept writes without a restart.
-async fn fill_disk(cluster: &mut Cluster, load: &Load, target: usize) -> Result<()> {
+async fn fill_disk(testbed: &mut Testbed, load: &Load, target: usize) -> Result<()> {
     let put = |value| ClientRequest::Put { key: "/full".to_owned(), value, lease: 0 };
-    let reports_before = cluster.full_disk_reports(target);
+    let reports_before = testbed.full_disk_reports(target);
     let deadline = Instant::now() + TIMEOUT;
-    while cluster.full_disk_reports(target) == reports_before {
-        cluster.is_alive(target)?;
+    while testbed.full_disk_reports(target) == reports_before {
+        testbed.is_alive(target)?;
         ensure!(Instant::now() < deadline, "the member hasn't reported its full disk for {TIMEOUT:?}");
-        cluster.members[target].disk()?.fill()?;
+        testbed.members[target].disk()?.fill()?;
         sleep(RETRY_INTERVAL).await;
     }
     for _ in 0..WRITES_TO_FULL_DISK {
         // The member may have freed some space since the last call.
-        cluster.members[target].disk()?.fill()?;
-        let response = load.shared.operate(&cluster.members[target].client, "full", put).await;
+        testbed.members[target].disk()?.fill()?;
+        let response = load.shared.operate(&testbed.members[target].client, "full", put).await;
         ensure!(response.is_err(), "the member has acknowledged a write although its disk is full");
     }
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let other = (target + 1) % MEMBERS;
-        match load.shared.operate(&cluster.members[other].client, "beside full", put).await {
+        match load.shared.operate(&testbed.members[other].client, "beside full", put).await {
             Ok(_) => break,
             Err(error) => {
                 ensure!(Instant::now() < deadline, "the other members have accepted no write for {TIMEOUT:?}: {error}")
@@ -333,10 +333,10 @@ async fn fill_disk(cluster: &mut Cluster, load: &Load, target: usize) -> Result<
         }
         sleep(RETRY_INTERVAL).await;
     }
-    cluster.members[target].disk()?.free()?;
+    testbed.members[target].disk()?.free()?;
     let deadline = Instant::now() + TIMEOUT;
-    while let Err(error) = load.shared.operate(&cluster.members[target].client, "after full", put).await {
-        cluster.is_alive(target)?;
+    while let Err(error) = load.shared.operate(&testbed.members[target].client, "after full", put).await {
+        testbed.is_alive(target)?;
         ensure!(
             Instant::now() < deadline,
             "the member still refuses writes {TIMEOUT:?} after its disk has free space: {error}"

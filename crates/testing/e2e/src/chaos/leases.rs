@@ -13,8 +13,8 @@ use stentor_proto::etcdserverpb::{
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::cluster::TIMEOUT;
 use super::load::{Shared, answer, count};
+use super::testbed::TIMEOUT;
 use crate::client::Client;
 
 /// TTL in seconds; longer than most faults.

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use super::cluster::TIMEOUT;
+use super::testbed::TIMEOUT;
 use super::watches::{self, Record};
 use super::{leases, members};
 use crate::client::Client;

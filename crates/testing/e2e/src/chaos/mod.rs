@@ -4,7 +4,6 @@
 //!
 //! A cluster on PostgreSQL also loses its disks, and its database fails.
 
-mod cluster;
 mod database;
 mod disk;
 mod ending;
@@ -16,6 +15,7 @@ mod parts;
 pub mod relays;
 pub mod soak;
 mod stream;
+mod testbed;
 mod watches;
 
 use std::path::PathBuf;
@@ -31,9 +31,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
 use crate::crash::Report;
-use cluster::{Cluster, Setup};
 use faults::{FAULTS, Fault, JOURNAL_FAULTS};
 use parts::{Part, parts};
+use testbed::{Setup, Testbed};
 
 pub use disk::enter_mount_namespace;
 
@@ -104,29 +104,29 @@ async fn unless_interrupted<T>(run: impl Future<Output = Result<T>>) -> Result<T
 
 async fn run_part(options: &Options) -> Result<Report> {
     let directory = tempfile::tempdir().context("cannot create a directory")?;
-    let mut cluster = Cluster::new(options, &SETUP, directory.path())?;
+    let mut testbed = Testbed::new(options, &SETUP, directory.path())?;
     // In a short run, a member must need a snapshot after a brief fault.
     let kept_entries = if options.is_short() { 10 } else { 100 };
-    for server in &mut cluster.processes.servers {
+    for server in &mut testbed.processes.servers {
         server.flags.push(format!("--snapshot-count={}", 2 * kept_entries));
         // Only Raft has this flag.
-        server.flags.extend(cluster.database.is_none().then(|| format!("--snapshot-catchup-entries={kept_entries}")));
+        server.flags.extend(testbed.database.is_none().then(|| format!("--snapshot-catchup-entries={kept_entries}")));
     }
-    run_on(&mut cluster, options).await.map_err(|error| {
-        cluster.keep(directory.path());
+    run_on(&mut testbed, options).await.map_err(|error| {
+        testbed.keep(directory.path());
         let place = directory.keep();
         error.context(format!("seed {}; data and logs are in {}", options.seed, place.display()))
     })
 }
 
-async fn run_on(cluster: &mut Cluster, options: &Options) -> Result<Report> {
+async fn run_on(testbed: &mut Testbed, options: &Options) -> Result<Report> {
     let mut rng = StdRng::seed_from_u64(options.seed);
     let mut report = Report::default();
-    cluster.start().await?;
-    let clients: Vec<Client> = cluster.members.iter().map(|member| member.client.clone()).collect();
+    testbed.start().await?;
+    let clients: Vec<Client> = testbed.members.iter().map(|member| member.client.clone()).collect();
     let mut load = load::start(&clients, Log::new(), rng.random());
     let is_possible = |fault: &Fault| options.own_mounts || !matches!(fault, Fault::FullDisk(_));
-    let faults: &[Fault] = if cluster.database.is_some() { &JOURNAL_FAULTS } else { &FAULTS };
+    let faults: &[Fault] = if testbed.database.is_some() { &JOURNAL_FAULTS } else { &FAULTS };
     let faults: Vec<_> = faults.iter().copied().filter(is_possible).collect();
     let until = Instant::now() + Duration::from_secs(options.seconds);
     for round in 0.. {
@@ -135,20 +135,20 @@ async fn run_on(cluster: &mut Cluster, options: &Options) -> Result<Report> {
         let mut shuffled = faults.clone();
         shuffled.shuffle(&mut rng);
         for fault in shuffled {
-            if round > 0 && Instant::now() >= until && ending::missing(&load.shared, cluster)?.is_empty() {
-                return ending::check(cluster, load, report).await;
+            if round > 0 && Instant::now() >= until && ending::missing(&load.shared, testbed)?.is_empty() {
+                return ending::check(testbed, load, report).await;
             }
             let lasts = Duration::from_millis(rng.random_range(lasts.clone()));
-            faults::inject(cluster, &load, fault, lasts, &mut rng).await.with_context(|| format!("{fault:?}"))?;
-            cluster.wait_until_healthy().await.with_context(|| format!("after {fault:?}"))?;
-            if let Some(database) = &cluster.database {
+            faults::inject(testbed, &load, fault, lasts, &mut rng).await.with_context(|| format!("{fault:?}"))?;
+            testbed.wait_until_healthy().await.with_context(|| format!("after {fault:?}"))?;
+            if let Some(database) = &testbed.database {
                 database.check_sessions().await.with_context(|| format!("after {fault:?}"))?;
             }
             report.add(fault.name(), 1);
             load.check().await?;
             sleep(Duration::from_millis(rng.random_range(rest.clone()))).await;
         }
-        let missing = ending::missing(&load.shared, cluster)?;
+        let missing = ending::missing(&load.shared, testbed)?;
         ensure!(missing.is_empty() || round < MAX_ROUNDS, "never reached: {}:\n{report}", missing.join(", "));
     }
     bail!("no rounds")

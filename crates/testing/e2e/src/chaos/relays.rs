@@ -16,8 +16,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{MEMBERS, POLL_INTERVAL, TIMEOUT, answers};
 use super::load::{self, Load, Shared, answer};
+use super::testbed::{MEMBERS, POLL_INTERVAL, TIMEOUT, answers};
 use super::{MAX_ROUNDS, ending};
 use crate::client::Client;
 use crate::crash::{Report, store};

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::members::Cluster;
+use super::members::Trial;
 use crate::crash::Report;
 
 /// Failpoint before the log is synced.
@@ -17,7 +17,7 @@ const WRITES_BY_SLOW_MEMBER: u64 = 3;
 /// syncs covers everything received meanwhile.
 const MAX_SYNCS: u64 = 20;
 
-impl Cluster {
+impl Trial {
     /// Checks that a slow follower delays no other member, and has all data in the end.
     pub(super) async fn slow_follower(&mut self, report: &mut Report) -> Result<()> {
         let follower = self.follower().await?;

@@ -29,8 +29,8 @@ use stentor_checks::log::Log;
 use stentor_harness::process::Server;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{self, Cluster, MEMBERS, Setup};
 use super::load::{self, Load};
+use super::testbed::{self, MEMBERS, Setup, Testbed};
 use super::{Options, ending, unless_interrupted};
 use crate::client::Client;
 use crate::crash::Report;
@@ -127,8 +127,8 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
         |made, violations: &[String]| made >= attacks.len() && (!violations.is_empty() || Instant::now() >= until);
     while !is_over(made, &violations) {
         let directory = tempfile::tempdir().context("cannot create a directory")?;
-        let mut cluster = Cluster::new(options, &SETUP, directory.path())?;
-        let mut attacked = AttackedCluster::start(options, &mut cluster, periods, rng.random()).await?;
+        let mut testbed = Testbed::new(options, &SETUP, directory.path())?;
+        let mut attacked = AttackedCluster::start(options, &mut testbed, periods, rng.random()).await?;
         let (mut names, violations_before, mut has_recovered) = (Vec::new(), violations.len(), true);
         while has_recovered && !is_over(made, &violations) {
             if left.is_empty() {
@@ -153,7 +153,7 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
             }
         }
         if violations.len() > violations_before {
-            cluster.keep(directory.path());
+            testbed.keep(directory.path());
             std::fs::write(directory.path().join("relay.log"), relay_log)?;
             println!("data and logs: {}", directory.keep().display());
         }
@@ -164,7 +164,7 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
 
 /// A cluster under attack, with its well-behaved client.
 struct AttackedCluster<'a> {
-    cluster: &'a mut Cluster,
+    testbed: &'a mut Testbed,
     relay: Relay,
     load: Load,
     /// A client of the members, and a client of the relay.
@@ -191,16 +191,16 @@ struct Outcome {
 impl AttackedCluster<'_> {
     async fn start<'a>(
         options: &Options,
-        cluster: &'a mut Cluster,
+        testbed: &'a mut Testbed,
         periods: Periods,
         seed: u64,
     ) -> Result<AttackedCluster<'a>> {
-        cluster.start().await?;
-        let clients: Vec<Client> = cluster.members.iter().map(|member| member.client.clone()).collect();
+        testbed.start().await?;
+        let clients: Vec<Client> = testbed.members.iter().map(|member| member.client.clone()).collect();
         let base = bulk::fill(&clients).await.context("cannot fill the store")?;
         // Wait until every member has applied these writes, so that no watch starts before them.
-        cluster.wait_until_healthy().await?;
-        let endpoints: Vec<_> = cluster.members.iter().map(|member| member.endpoint.clone()).collect();
+        testbed.wait_until_healthy().await?;
+        let endpoints: Vec<_> = testbed.members.iter().map(|member| member.endpoint.clone()).collect();
         let relay = Relay::start(&options.server, &endpoints)?;
         let load = load::start(&clients, Log::after(base), seed);
         let steady = [
@@ -212,7 +212,7 @@ impl AttackedCluster<'_> {
         let p99 = steady.each_ref().map(|steady| steady.latencies(begun, periods.baseline).p99(Duration::ZERO));
         let [Some(direct), Some(relayed)] = p99 else { bail!("a client gets no responses: {p99:?}") };
         println!("baseline p99 {direct:.1?}, through the relay {relayed:.1?}");
-        Ok(AttackedCluster { cluster, relay, load, steady, periods, baseline: [direct, relayed] })
+        Ok(AttackedCluster { testbed, relay, load, steady, periods, baseline: [direct, relayed] })
     }
 
     /// Runs an attack, and checks all guarantees.
@@ -284,18 +284,18 @@ impl AttackedCluster<'_> {
     }
 
     async fn targets(&mut self) -> Result<Targets> {
-        let leader = self.cluster.leader().await?;
-        let members = self.cluster.members.iter().map(Target::new).collect::<Result<_>>()?;
+        let leader = self.testbed.leader().await?;
+        let members = self.testbed.members.iter().map(Target::new).collect::<Result<_>>()?;
         Ok(Targets { members, leader, relay: Target::of_relay(&self.relay)?, done: Default::default() })
     }
 
     fn servers(&self) -> impl Iterator<Item = &Server> {
-        self.cluster.processes.servers.iter().chain([&self.relay.server])
+        self.testbed.processes.servers.iter().chain([&self.relay.server])
     }
 
     /// Returns the highest memory usage of any server, in bytes.
     fn memory(&self) -> Result<u64> {
-        let each = self.servers().map(cluster::memory).collect::<Result<Vec<_>>>()?;
+        let each = self.servers().map(testbed::memory).collect::<Result<Vec<_>>>()?;
         Ok(each.into_iter().max().unwrap_or_default())
     }
 
@@ -308,7 +308,7 @@ impl AttackedCluster<'_> {
     async fn recover(&mut self, limit: Duration) -> Result<Duration> {
         let begun = Instant::now();
         let mut missing = String::new();
-        match timeout(limit, recover(self.cluster, &mut self.relay, &self.load, &mut missing)).await {
+        match timeout(limit, recover(self.testbed, &mut self.relay, &self.load, &mut missing)).await {
             Ok(recovered) => recovered.map(|()| begun.elapsed()),
             Err(_) => bail!("{missing} {limit:?} after the end of the attack"),
         }
@@ -325,14 +325,14 @@ impl AttackedCluster<'_> {
             steady.stop().await?;
         }
         ensure!(self.relay.server.logged("internal error") == 0, "the relay has violated an invariant: see its log");
-        ending::check(self.cluster, self.load, Report::default()).await
+        ending::check(self.testbed, self.load, Report::default()).await
     }
 }
 
 /// Waits until all servers work normally. Meanwhile `missing` describes the remaining problem.
-async fn recover(cluster: &mut Cluster, relay: &mut Relay, load: &Load, missing: &mut String) -> Result<()> {
-    let names = cluster.members.iter().map(|member| member.name.as_str()).chain(["the relay"]);
-    for (name, server) in names.zip(cluster.processes.servers.iter_mut().chain([&mut relay.server])) {
+async fn recover(testbed: &mut Testbed, relay: &mut Relay, load: &Load, missing: &mut String) -> Result<()> {
+    let names = testbed.members.iter().map(|member| member.name.as_str()).chain(["the relay"]);
+    for (name, server) in names.zip(testbed.processes.servers.iter_mut().chain([&mut relay.server])) {
         *missing = format!("{name} accepts no writes");
         let put = |value| ClientRequest::Put { key: "/c".to_owned(), value, lease: 0 };
         loop {

@@ -24,8 +24,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tokio::task::JoinSet;
 
-use super::super::cluster::Member;
 use super::super::disk::Disk;
+use super::super::testbed::Member;
 use super::MAX_RECOVERY;
 use super::relay::Relay;
 

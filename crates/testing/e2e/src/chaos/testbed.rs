@@ -66,8 +66,8 @@ pub(super) struct Member {
     disk: Option<Arc<Disk>>,
 }
 
-/// Cluster of three members.
-pub(super) struct Cluster {
+/// A cluster, with the disks and the database that faults can hit.
+pub(super) struct Testbed {
     /// Dropped first, before their disks.
     pub(super) processes: Processes,
     pub(super) members: Vec<Member>,
@@ -77,9 +77,9 @@ pub(super) struct Cluster {
     pub(super) leaders: BTreeMap<u64, u64>,
 }
 
-impl Cluster {
+impl Testbed {
     /// Creates the cluster with data in `directory`, without starting it.
-    pub(super) fn new(options: &Options, setup: &Setup, directory: &Path) -> Result<Cluster> {
+    pub(super) fn new(options: &Options, setup: &Setup, directory: &Path) -> Result<Testbed> {
         let mut processes = Processes::new(&options.server, MEMBERS, setup.flags)?;
         let database = options.postgres.as_deref().map(Database::start).transpose()?;
         if database.is_none() {
@@ -105,7 +105,7 @@ impl Cluster {
                 disk,
             });
         }
-        Ok(Cluster { processes, members, database, leaders: BTreeMap::new() })
+        Ok(Testbed { processes, members, database, leaders: BTreeMap::new() })
     }
 
     /// Starts all members, and waits until they are healthy.
