@@ -31,3 +31,13 @@ jobs:
           key: ci-${{ hashFiles('Cargo.lock', 'xtask/src/native/*', 'xtask/src/peers.rs') }}
           restore-keys: ci-
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup update stable
+      - run: ulimit -n 10240 && cargo xtask test

@@ -22,6 +22,7 @@ jobs:
       - run: rustup update stable
       - name: Install the minimum Rust version
         run: rustup toolchain install --profile minimal "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
+      - run: rustup target add aarch64-apple-darwin x86_64-pc-windows-msvc
       - run: cargo xtask test --full
 
   advisories:

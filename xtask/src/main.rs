@@ -16,6 +16,7 @@ mod msrv;
 mod native;
 mod packages;
 mod peers;
+mod platforms;
 mod postgresql;
 mod progress;
 mod protoc;
@@ -63,6 +64,7 @@ const TASKS: &[Task] = &[
     task("api", "List the public API of the client in crates/client/api.txt", api::USAGE, api::run),
     task("layers", "Check that each crate depends only on the layers below it", "", layers::run),
     task("features", "Check that each feature of the client builds alone", features::USAGE, features::run),
+    task("platforms", "Check that the code compiles for macOS and Windows", platforms::USAGE, platforms::run),
     task("msrv", "Check that the published crates build with the minimum Rust version", "", msrv::run),
 ];
 

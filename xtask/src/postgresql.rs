@@ -86,8 +86,7 @@ impl Local {
         command.args(["-D", "data", "-h", "127.0.0.1", "-p", &PORT.to_string(), "-k", ""]);
         let log = self.dir.join("log");
         command.stdin(Stdio::null()).stderr(File::create(&log)?);
-        // In its own process group, it doesn't get Ctrl-C, and so outlasts the shutdown of Stentor.
-        let mut child = command.process_group(0).spawn().context("cannot start PostgreSQL")?;
+        let mut child = command.spawn().context("cannot start PostgreSQL")?;
         let pid = child.id().to_string();
         loop {
             let status = std::fs::read_to_string(self.dir.join("data/postmaster.pid")).unwrap_or_default();
@@ -103,7 +102,15 @@ impl Local {
 
     /// Returns a command for one of PostgreSQL's programs, which gets SIGINT when this process ends.
     fn command(&self, program: &str) -> Command {
+        if !cfg!(target_os = "linux") {
+            // Only Linux has that signal. Elsewhere, Ctrl-C reaches the program directly.
+            let mut command = Command::new(self.programs.join(program));
+            command.current_dir(&self.dir);
+            return command;
+        }
         let mut command = Command::new("setpriv");
+        // In its own process group, it doesn't get Ctrl-C, and so outlasts the shutdown of Stentor.
+        command.process_group(0);
         if machine::is_root() {
             command.args(["--reuid=postgres", "--regid=postgres", "--init-groups"]);
         }

@@ -54,6 +54,7 @@ fn an_expired_lease_ends_keep_alive() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn a_watch_moves_away_from_a_member_without_a_leader() {
     let cluster = Processes::new(programs::stentor(), 3, &[]).unwrap().with_network().unwrap().start().unwrap();
     let members = &cluster.servers;

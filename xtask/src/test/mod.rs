@@ -192,7 +192,7 @@ impl Suite {
             report.run_program("simulation on a journal", &mut simulation(&["--seeds=5000", "--journal"])?)?;
             report.run_program("chaos", &mut cluster(&["chaos", "--minutes=60"])?)?;
             report.run_program("soak", &mut cluster(&["soak", "--minutes=10"])?)?;
-            for words in [&["failpoints"][..], &["features"], &["api", "--semver"], &["msrv"]] {
+            for words in [&["failpoints"][..], &["features"], &["api", "--semver"], &["msrv"], &["platforms"]] {
                 let mut xtask = Command::new(std::env::current_exe().context("cannot find xtask")?);
                 report.run_program(
                     words[0],

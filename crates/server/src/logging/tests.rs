@@ -68,6 +68,7 @@ fn log_files_that_cannot_be_opened_are_named() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 fn logging_survives_a_full_disk() {
     let subscriber = tracing_subscriber::registry().with(Logger::open(&config("/dev/full")).unwrap());
     tracing::subscriber::with_default(subscriber, || tracing::info!("lost"));

@@ -413,6 +413,7 @@ async fn a_flood_of_refusals_is_counted_and_hides_nobody_else() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn a_required_log_refuses_writes_but_allows_repairs() {
     let server = TestMember::start(&["--audit-log=/dev/full", "--audit-log-required"]).await;
     let txn = |request| TxnRequest { success: ops(vec![request]), ..Default::default() };
@@ -432,6 +433,7 @@ async fn a_required_log_refuses_writes_but_allows_repairs() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn a_full_disk_does_not_affect_writes_and_losses_are_counted() {
     let server = TestMember::start(&["--audit-log=/dev/full"]).await;
     for _ in 0..3 {

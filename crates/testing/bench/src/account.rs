@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rustix::fs::{Advice, fadvise};
 
 /// Unit of process times in `/proc`. Linux uses this value on every server architecture.
 const TICK: Duration = Duration::from_millis(10);
@@ -155,6 +154,14 @@ pub(crate) fn on_disk(directory: &Path) -> Result<u64> {
     Ok(sum)
 }
 
+/// Waits until the file system of a directory has written everything.
+pub(crate) fn sync_file_system(directory: &Path) -> Result<()> {
+    let directory = File::open(directory)?;
+    #[cfg(target_os = "linux")]
+    rustix::fs::syncfs(&directory)?;
+    Ok(directory.sync_all()?)
+}
+
 /// Evicts the files of a directory from the page cache. No process may have them mapped.
 pub(crate) fn forget(directory: &Path) -> Result<()> {
     for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
@@ -170,7 +177,8 @@ pub(crate) fn forget(directory: &Path) -> Result<()> {
         };
         // Only data on disk can be evicted.
         file.sync_all()?;
-        fadvise(&file, 0, None, Advice::DontNeed)?;
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
     }
     Ok(())
 }
@@ -190,6 +198,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn cpu_time_includes_ended_threads() {
         let before = Cpu::own().unwrap();
         let spin = || {
@@ -206,6 +215,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn cpu_time_of_a_family_includes_ended_children() {
         // The child spins until its limit of one second ends it.
         let script = "(ulimit -c 0; ulimit -t 1; while :; do :; done); echo; read line";

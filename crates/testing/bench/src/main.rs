@@ -90,6 +90,7 @@ impl Suite {
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
+    ensure!(cfg!(target_os = "linux"), "the benchmark needs Linux: it reads CPU time and memory from /proc");
     // Thousands of connections exceed the usual limit. The servers inherit the new one.
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;

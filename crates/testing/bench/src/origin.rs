@@ -98,6 +98,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn describes_this_machine() {
         let origin = Origin::here(Some("abc".into()), None).unwrap();
         assert!(origin.sync_micros > 0.0 && origin.to_string().contains(", abc: "), "{origin}");

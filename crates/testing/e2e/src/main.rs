@@ -144,6 +144,10 @@ fn main() -> ExitCode {
 
 /// Runs a command on a single thread, because servers end with the thread that started them.
 fn begin(command: Command) -> Result<()> {
+    if !cfg!(target_os = "linux") && matches!(command, Command::Chaos { .. } | Command::Soak(_)) {
+        stentor_harness::skip(&format!("{} needs Linux", std::env::args().collect::<Vec<_>>().join(" ")));
+        return Ok(());
+    }
     if let Command::Chaos { cluster: args, postgres: None } | Command::Soak(Soak { cluster: args, .. }) = &command
         && !args.own_mounts
     {

@@ -72,6 +72,10 @@ pub fn third_party_or_skip(variable: &str) -> Option<PathBuf> {
 
 /// Returns the directory with PostgreSQL's programs, or reports the test as skipped.
 pub fn postgresql_or_skip() -> Option<PathBuf> {
+    if !cfg!(target_os = "linux") {
+        skip("finding the processes of PostgreSQL needs /proc");
+        return None;
+    }
     third_party_or_skip("STENTOR_TEST_POSTGRESQL")
 }
 

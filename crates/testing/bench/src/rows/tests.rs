@@ -35,6 +35,7 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn every_row_runs() {
     // Rows mostly wait, and the last ones longest.
     let rows = Mutex::new(ROWS.iter().rev().filter(|row| row.setup != Setup::Postgres));
@@ -66,6 +67,7 @@ fn on_postgresql() -> impl Iterator<Item = &'static Row> {
 
 /// Covers each way to start, restart and call etcd. Its faults are tolerated: version 3.5.1 has some.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn rows_run_on_etcd() {
     let Some(etcd) = programs::third_party_or_skip("STENTOR_TEST_ETCD_35") else { return };
     std::thread::scope(|scope| {
@@ -78,6 +80,7 @@ fn rows_run_on_etcd() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn comparisons_have_both_sides_and_judge_every_goal() {
     let servers = Servers { server: Some(stentor()), peer: Some(stentor()), kine: None, endpoint: None, pid: None };
     let compare = async { Ok(servers.compare(Row::named("fanout-key")?, Size::Tiny, 2, Origin::default()).await) };
@@ -89,6 +92,7 @@ fn comparisons_have_both_sides_and_judge_every_goal() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn running_servers_are_measured_but_never_restarted() {
     let test = async {
         let started = Target::start(&stentor(), Setup::Single, &stentor()).await?;
@@ -102,6 +106,7 @@ fn running_servers_are_measured_but_never_restarted() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn wrong_responses_and_failed_calls_end_a_load() {
     let test = async {
         let (keys, stentor) = (Keys::new("k", 1), stentor());

@@ -136,6 +136,7 @@ mod tests {
     use crate::load::block_on;
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn every_operation_runs() {
         let mut cells = Cell::all();
         cells.dedup_by_key(|cell| cell.operation);
@@ -152,6 +153,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn refused_calls_are_counted() {
         let client = |is_refused: bool| async move |_| if is_refused { anyhow::bail!("refused") } else { Ok(()) };
         let tally =

@@ -10,6 +10,10 @@ use stentor_harness::process::{Processes, Server};
 const FLAGS: [&str; 1] = ["--pre-vote"];
 
 async fn writes_survive_the_loss_of_the_leader(binary: &Path) -> Result<()> {
+    if !cfg!(target_os = "linux") {
+        stentor_harness::skip("faults of links between processes need /proc");
+        return Ok(());
+    }
     let mut cluster = Processes::new(binary, 3, &FLAGS)?.with_network()?.start()?;
     scenarios::writes_survive_the_loss_of_the_leader(&mut cluster).await.with_context(|| {
         let logs: Vec<_> = cluster.servers.iter().map(Server::log_tail).collect();

@@ -3,7 +3,6 @@
 //! Whatever reads the whole store starts with none of it in the page cache, so that figures don't depend on whether the
 //! store fits into memory.
 
-use std::fs::File;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -120,7 +119,7 @@ fn timed<T>(work: impl Future<Output = Result<T>>) -> impl Future<Output = Resul
 /// Evicts the store from the page cache, and lets the file system finish earlier work, such as deleting files.
 fn forget(store: &Store) -> Result<()> {
     let directory = store.target.server()?.data_dir();
-    rustix::fs::syncfs(File::open(&directory)?)?;
+    account::sync_file_system(&directory)?;
     account::forget(&directory)
 }
 
@@ -139,7 +138,7 @@ async fn copy(store: &Store) -> Result<Duration> {
     let (mut command, start) = (Command::new("cp"), Instant::now());
     command.args(["-R", "--reflink=never"]).arg(server.data_dir()).arg(copy.path());
     ensure!(Tool(command.spawn()?).succeeds().await?, "cannot copy the data directory");
-    rustix::fs::syncfs(File::open(copy.path())?)?;
+    account::sync_file_system(copy.path())?;
     let took = start.elapsed();
     server.signal(Signal::CONT)?;
     Ok(took)

@@ -17,6 +17,7 @@ fn options(line: &str) -> Result<Options> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn every_step_runs_and_measures_its_goals() {
     let options = options("--server a --keys 1k,2k --swap-rate 300 --swap-seconds 1").unwrap();
     let (server, ctl) = (Some(programs::stentor().into()), Some(programs::stentorctl().into()));
@@ -30,6 +31,7 @@ fn every_step_runs_and_measures_its_goals() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn swaps_run_on_a_running_server() {
     let test = async {
         let target = Target::start(programs::stentor(), Setup::Single, programs::stentor()).await?;
@@ -41,6 +43,7 @@ fn swaps_run_on_a_running_server() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn impossible_runs_are_refused_at_once() {
     for (line, wanted) in [
         ("--server a --keys 4M,1M", "must ascend"),
