@@ -41,6 +41,7 @@ mod go;
 mod guesses;
 mod json;
 mod moment;
+mod os;
 mod password;
 mod print;
 mod progress;

@@ -1,8 +1,6 @@
 //! Runs a command for each event of a watch, or while a lock is held.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, ExitStatus, Stdio};
 
 use stentor_proto::etcdserverpb::WatchResponse;
@@ -60,7 +58,7 @@ impl Exec {
 
     fn quoted(&self) -> String {
         let words = std::iter::once(&self.program).chain(&self.args);
-        words.map(|w| go::quote(w.as_bytes())).collect::<Vec<_>>().join(" ")
+        words.map(|w| go::quote(w.as_encoded_bytes())).collect::<Vec<_>>().join(" ")
     }
 
     fn not_started(&self, error: &std::io::Error) -> String {
@@ -88,7 +86,11 @@ const SIGNALS: [(i32, &str); 8] = [
 
 /// Formats an exit status like Go.
 pub(crate) fn ended(status: ExitStatus) -> String {
-    match (status.code(), status.signal()) {
+    #[cfg(unix)]
+    let signal = std::os::unix::process::ExitStatusExt::signal(&status);
+    #[cfg(windows)]
+    let signal = None::<i32>;
+    match (status.code(), signal) {
         (Some(code), _) => format!("exit status {code}"),
         (None, Some(signal)) => match SIGNALS.iter().find(|(number, _)| *number == signal) {
             Some((_, name)) => format!("signal: {name}"),

@@ -5,20 +5,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use stentor_client::{Client, Lease, LeaseState, OwnershipLoss};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+#[cfg(unix)]
+use tokio::signal::unix::{Signal as Interrupt, Signal as Terminate, SignalKind, signal};
+#[cfg(windows)]
+use tokio::signal::windows::{CtrlBreak as Terminate, CtrlC as Interrupt, ctrl_break, ctrl_c};
 
 use crate::failure::{Exit, Failure, Result};
 use crate::session::Session;
 
 /// Receives SIGINT and SIGTERM, which then no longer end the process.
 pub(crate) struct Interrupts {
-    int: Signal,
-    term: Signal,
+    int: Interrupt,
+    term: Terminate,
 }
 
 impl Interrupts {
     pub(crate) fn listen() -> Result<Interrupts> {
-        Ok(Interrupts { int: signal(SignalKind::interrupt())?, term: signal(SignalKind::terminate())? })
+        #[cfg(unix)]
+        return Ok(Interrupts { int: signal(SignalKind::interrupt())?, term: signal(SignalKind::terminate())? });
+        #[cfg(windows)]
+        return Ok(Interrupts { int: ctrl_c()?, term: ctrl_break()? });
     }
 
     pub(crate) async fn next(&mut self) {

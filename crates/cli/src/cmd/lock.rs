@@ -1,5 +1,4 @@
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt as _;
+use std::ffi::OsString;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -68,7 +67,7 @@ async fn under_lock(stay: &mut LeaseHolder, name: &OsStr, exec: Option<Exec>, se
 
 /// Runs the command until it ends, even if the lock is lost in the meantime.
 async fn run(exec: &Exec, guard: &LockGuard, revision: i64) -> Result<()> {
-    let key = OsStr::from_bytes(guard.key()).to_owned();
+    let key = crate::os::string(guard.key().to_vec())?;
     let mut running = pin!(exec.status(vec![("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string().into())]));
     let status = tokio::select! {
         status = &mut running => status,

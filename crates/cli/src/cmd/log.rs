@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use prost::Message as _;
+#[cfg(unix)]
 use rustix::fs::{FlockOperation, fcntl_lock};
+#[cfg(unix)]
 use rustix::io::Errno;
 use stentor_json::schema::{MessageId, Schema};
 use stentor_json::to_json;
@@ -132,6 +134,10 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
             file => file.map_err(|error| failed(&error))?,
         };
+        // No server runs on Windows.
+        #[cfg(windows)]
+        held.push(file);
+        #[cfg(unix)]
         match fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => held.push(file),
             Err(Errno::AGAIN | Errno::ACCESS) => {

@@ -46,7 +46,6 @@ pub(crate) mod watcher;
 pub(crate) mod watchers;
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
@@ -130,7 +129,7 @@ fn explain_denial<'a>(
 
 /// Returns the bytes of an argument, which may be invalid UTF-8.
 fn bytes(argument: &OsStr) -> Bytes {
-    Bytes::copy_from_slice(argument.as_bytes())
+    Bytes::copy_from_slice(argument.as_encoded_bytes())
 }
 
 // The prefix of a command that never takes a single key. People write `/app/`, `--prefix /app/` and `/app/ --prefix`.

@@ -1,6 +1,5 @@
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
-use std::os::unix::ffi::OsStrExt as _;
 
 use stentor_client::Revision;
 use stentor_client::history::{Moment, RestorePlan};
@@ -84,7 +83,7 @@ impl Args {
         if let Some(revision) = self.execution.run(&mut plan, &advice, session).await? {
             let keys = count(plan.changes().len());
             show(format!("Restored {keys} at revision {revision}. To undo this:\n  {undo}\n"))?;
-        } else if plan.changes().is_empty() && !self.prefix && self.key.as_bytes().ends_with(b"/") {
+        } else if plan.changes().is_empty() && !self.prefix && self.key.as_encoded_bytes().ends_with(b"/") {
             eprintln!("{ADD_PREFIX}");
         }
         Ok(())
@@ -93,9 +92,11 @@ impl Args {
     /// Returns the command line that restores the same keys to a revision. Each of the `flags` ends with a space.
     fn command(&self, flags: &str, at: Revision, session: &Session) -> String {
         let prefix = if self.prefix { " --prefix" } else { "" };
-        let dashes = if self.key.as_bytes().starts_with(b"-") { " --" } else { "" };
-        session
-            .command(&format!("restore-keys {flags}--at {at}{prefix}{dashes} {}", escape::shell(self.key.as_bytes())))
+        let dashes = if self.key.as_encoded_bytes().starts_with(b"-") { " --" } else { "" };
+        session.command(&format!(
+            "restore-keys {flags}--at {at}{prefix}{dashes} {}",
+            escape::shell(self.key.as_encoded_bytes())
+        ))
     }
 }
 

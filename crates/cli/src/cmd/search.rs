@@ -1,5 +1,4 @@
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt as _;
 
 use bytes::Bytes;
 use stentor_client::history::Moment;
@@ -136,7 +135,7 @@ impl Args {
         words.extend((self.limit > 0).then(|| format!("--limit {}", self.limit)));
         words.extend(self.values.then(|| "--values".to_owned()));
         words.extend(self.match_case.then(|| "--match-case".to_owned()));
-        let arguments = || [&self.text].into_iter().chain(&self.within).map(|argument| argument.as_bytes());
+        let arguments = || [&self.text].into_iter().chain(&self.within).map(|argument| argument.as_encoded_bytes());
         words.extend(arguments().any(|argument| argument.starts_with(b"-")).then(|| "--".to_owned()));
         words.extend(arguments().map(escape::shell));
         words.join(" ")

@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io::{BufRead, Read};
-use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
 use clap::{FromArgMatches as _, Subcommand};
@@ -159,7 +158,7 @@ pub(crate) fn words(line: &str) -> Result<Vec<OsString>> {
             '"' => {
                 let (value, _) =
                     go::unquote(word).ok_or_else(|| Failure::input("invalid escape sequence in a quoted string"))?;
-                OsString::from_vec(value)
+                crate::os::string(value)?
             }
             '\'' => OsString::from(&word[1..length - 1]),
             _ => OsString::from(word),

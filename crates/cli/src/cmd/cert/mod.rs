@@ -6,9 +6,8 @@ mod subject;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
+use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -283,6 +282,7 @@ fn read(path: &Path) -> Result<String> {
 }
 
 /// Writes a file atomically and durably. Creates its directory if necessary.
+#[cfg_attr(windows, expect(unused_variables, reason = "files inherit the permissions of their directory"))]
 fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
     let path = dir.join(name);
     let write = || {
@@ -290,10 +290,11 @@ fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
         // A temporary file is private from the start.
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.write_all(text.as_bytes())?;
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        #[cfg(unix)]
+        file.as_file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
-        File::open(dir)?.sync_all()
+        crate::os::sync_dir(dir)
     };
     write().map_err(|e| failed("write", &path, &e))
 }

@@ -1,3 +1,4 @@
+use std::os::unix::fs::PermissionsExt as _;
 use std::time::UNIX_EPOCH;
 
 use clap::{FromArgMatches as _, Subcommand as _};

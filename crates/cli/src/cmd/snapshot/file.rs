@@ -2,7 +2,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, IsTerminal as _, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -76,7 +75,8 @@ impl Input {
         bar.set_total(file.metadata()?.len());
         // The pages of etcd's snapshots are read in any order, which is slow without the cache.
         let mut start = [0; MAGIC.len()];
-        let is_sequential = file.read_exact_at(&mut start, 0).is_ok() && start == *MAGIC;
+        let is_sequential = file.read_exact(&mut start).is_ok() && start == *MAGIC;
+        file.rewind()?;
         Ok(Source { file, uncached: is_sequential.then(|| Uncached::new(file)), stop, bar })
     }
 }
@@ -189,7 +189,10 @@ impl Partial {
     pub(super) fn create_new(target: &Path) -> Result<Partial> {
         let path = Partial::path(target);
         let open = || {
-            let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+            let mut options = OpenOptions::new();
+            #[cfg(unix)]
+            std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+            let file = options.read(true).write(true).create_new(true).open(&path)?;
             Ok((file, TempPath::try_from_path(&path)?))
         };
         let (file, temporary) = open().map_err(|e| failed("open", &path, &e))?;
@@ -216,5 +219,5 @@ impl Partial {
 /// Makes a rename in the file's directory durable.
 pub(super) fn sync_dir(file: &Path) -> io::Result<()> {
     let dir = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(dir)?.sync_all()
+    crate::os::sync_dir(dir)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
+#[cfg(unix)]
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -143,6 +144,7 @@ impl Restore {
 }
 
 /// Warns if root has restored into another user's directory, since the server probably runs as that user.
+#[cfg(unix)]
 fn warn_about_owner(dir: &Path, above: &Path) {
     let owner = |path: &Path| path.metadata().ok().map(|found| (found.uid(), found.gid()));
     if let (Some((0, _)), Some((user @ 1.., group))) = (owner(&dir.join(RESTORE)), owner(above)) {
@@ -152,6 +154,9 @@ fn warn_about_owner(dir: &Path, above: &Path) {
         );
     }
 }
+
+#[cfg(windows)]
+fn warn_about_owner(_: &Path, _: &Path) {}
 
 fn sorted<'a>(urls: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut urls: Vec<_> = urls.map(|url| url.trim().trim_end_matches('/').to_owned()).collect();
@@ -188,7 +193,10 @@ fn place(
     dir: &Path,
     write_snapshot: impl FnOnce(&mut BufWriter<Uncached<&File>>) -> Result<()>,
 ) -> Result<()> {
-    fs::DirBuilder::new().mode(0o700).recursive(true).create(dir).map_err(|e| failed("create", dir, &e))?;
+    let mut builder = fs::DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    builder.recursive(true).create(dir).map_err(|e| failed("create", dir, &e))?;
     // The note comes first, so that no server takes the directory for a new one if this process is killed.
     let note = dir.join(MEMBER_FILE);
     let noted = File::create_new(&note).and_then(|mut file| file.write_all(RESTORE_NOTE.as_bytes()).map(|()| file));

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Write};
-use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -56,7 +55,7 @@ async fn to_standard_output(session: &Session) -> Result<()> {
     let unwritten = |error: io::Error| {
         Failure::new(Exit::Io, format!("the snapshot is incomplete: can't write it ({})", io_text(&error)))
     };
-    fetch(io::stdout().as_fd().try_clone_to_owned()?.into(), unwritten, session).await.map(drop)
+    fetch(crate::os::stdout()?, unwritten, session).await.map(drop)
 }
 
 /// Writes and verifies a snapshot. After any failure, the output lacks its hash, so it can't pass for complete. Returns

@@ -6,10 +6,14 @@
 
 use std::fs::File;
 use std::io;
+#[cfg(unix)]
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use parking_lot::Mutex;
+
+#[cfg(windows)]
+use super::windows::FileExt;
 
 /// Alignment of position, length and memory of a direct write in bytes. A multiple of the block size of all common
 /// disks.

@@ -3,12 +3,15 @@
 use std::fmt;
 use std::fs;
 use std::io;
+#[cfg(unix)]
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::NOTE;
 use super::direct::DirectFile;
+#[cfg(windows)]
+use super::windows::FileExt;
 
 /// A flat directory of files, and the [note of the log's end](NOTE), which is outside of it. Changes survive a power
 /// failure only after syncing: changes of names with [`Disk::sync`], of contents with [`File::sync`].

@@ -3,6 +3,7 @@
 use std::io;
 
 use rustix::io::Errno;
+#[cfg(unix)]
 use rustix::process::{Resource, getrlimit};
 
 /// Errors of opening or changing the log.
@@ -133,24 +134,32 @@ impl LogError {
 
 /// Returns true if the operation failed for lack of disk space, quota or file descriptors, and may succeed later.
 pub(super) fn is_exhausted(error: &io::Error) -> bool {
+    #[cfg(unix)]
+    if matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) {
+        return true;
+    }
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-        || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
 /// Returns true if the disk can't deliver the data. [`SystemDisk`](super::SystemDisk) has tried twice by then.
 pub(super) fn is_bad_sector(error: &io::Error) -> bool {
-    Errno::from_io_error(error) == Some(Errno::IO)
+    #[cfg(unix)]
+    return Errno::from_io_error(error) == Some(Errno::IO);
+    #[cfg(windows)]
+    return error.raw_os_error() == Some(23); // ERROR_CRC
 }
 
 /// Explains how to raise the limit of file descriptors, if that is the cause.
 fn help(error: &io::Error) -> String {
     match Errno::from_io_error(error) {
+        #[cfg(unix)]
         Some(Errno::MFILE) => {
             let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
             format!(
                 "; this process has reached its limit of {limit} open files: raise it with ulimit -n or LimitNOFILE="
             )
         }
+        #[cfg(unix)]
         Some(Errno::NFILE) => {
             "; the system has reached its limit of open files: raise the sysctl fs.file-max".to_owned()
         }

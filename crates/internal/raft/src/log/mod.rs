@@ -56,6 +56,8 @@ mod read;
 mod reading;
 mod recovery;
 mod remains;
+#[cfg(windows)]
+mod windows;
 mod write;
 
 #[cfg(test)]
