@@ -196,7 +196,9 @@ impl DialOptions {
             })
         };
         let deadline = Instant::now() + self.connect_timeout;
-        let channel = timeout_at(deadline, transport.connect_with_connector(connector))
+        // Without the box, Rust 1.90 can't prove that the futures of the callers are `Send`.
+        let connecting = futures_util::FutureExt::boxed(transport.connect_with_connector(connector));
+        let channel = timeout_at(deadline, connecting)
             .await
             .map_err(|_| unreachable(TIMED_OUT.into()))?
             .map_err(|e| match (fault::is_tls_failure(&e), fault::transport_failure(e)) {
