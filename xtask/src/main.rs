@@ -14,9 +14,12 @@ mod layers;
 mod machine;
 mod msrv;
 mod native;
+mod packages;
 mod peers;
+mod platforms;
 mod postgresql;
 mod progress;
+mod protoc;
 mod serve;
 mod test;
 
@@ -61,6 +64,7 @@ const TASKS: &[Task] = &[
     task("api", "List the public API of the client in crates/client/api.txt", api::USAGE, api::run),
     task("layers", "Check that each crate depends only on the layers below it", "", layers::run),
     task("features", "Check that each feature of the client builds alone", features::USAGE, features::run),
+    task("platforms", "Check that the code compiles for macOS and Windows", platforms::USAGE, platforms::run),
     task("msrv", "Check that the published crates build with the minimum Rust version", "", msrv::run),
 ];
 
@@ -84,8 +88,9 @@ fn run() -> Result<()> {
         }
         Some(task) => {
             if args.flag("--no-install") {
-                machine::forbid_installs();
+                packages::forbid_installs();
             }
+            protoc::ensure()?;
             (task.run)(args)?;
         }
         None if name == "help" || name == "--help" || name == "-h" => print_help(),
@@ -99,7 +104,9 @@ fn print_help() {
     for task in TASKS.iter().filter(|task| !task.about.is_empty()) {
         println!("  {:<12}{}", task.name, task.about);
     }
-    println!("\nMissing system packages are installed. With --no-install, the command for that is only printed.");
+    println!(
+        "\nMissing system packages are installed with apt. Elsewhere, or with --no-install, the command is printed."
+    );
 }
 
 fn proto(args: Args) -> Result<()> {

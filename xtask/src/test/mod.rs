@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use self::report::Report;
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::{console, machine, native, peers, postgresql};
+use crate::{console, machine, native, packages, peers, postgresql, protoc};
 
 pub(crate) const USAGE: &str = "[--full] [--seed N] [FILTER]
 
@@ -63,7 +63,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let mut suite = Suite { is_full, seed, filter, environment: Vec::new() };
     if is_full {
         // The crate etcd-client needs protoc to build.
-        suite.set("PROTOC", cargo::build("dev", &["xtask-codegen"])?.get("protoc")?);
+        suite.environment.push(("PROTOC".to_owned(), protoc::build()?.into()));
     }
     let programs = report.prepare("build", || {
         let build = || cargo::programs_of(suite.cargo(&["test", "--no-run"]).args(suite.packages()));
@@ -85,6 +85,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 
 /// Installs what it can. The tests that need a missing peer are counted as skipped.
 fn install_peers(is_full: bool) {
+    packages::forbid_prompts();
     for name in peers::names().filter(|name| is_full || peers::QUICK.contains(name)) {
         if let Err(error) = peers::install(name) {
             println!("warning: {error:#}");
@@ -172,7 +173,8 @@ impl Suite {
 
     /// Runs the tests that are programs of their own.
     fn run_programs(&self, programs: &Programs, report: &mut Report) -> Result<()> {
-        let (server, seed) = (programs.get("stentor")?, self.seed.unwrap_or(1).to_string());
+        let server = std::env::var_os("STENTOR_TEST_SERVER").map_or(programs.get("stentor")?, Into::into);
+        let seed = self.seed.unwrap_or(1).to_string();
         let simulation = |flags: &[&str]| -> Result<Command> {
             let mut command = Command::new(programs.get("stentor-simulation")?);
             command.args(["--from", &seed]).args(flags);
@@ -190,11 +192,11 @@ impl Suite {
             report.run_program("simulation on a journal", &mut simulation(&["--seeds=5000", "--journal"])?)?;
             report.run_program("chaos", &mut cluster(&["chaos", "--minutes=60"])?)?;
             report.run_program("soak", &mut cluster(&["soak", "--minutes=10"])?)?;
-            for words in [&["failpoints"][..], &["features"], &["api", "--semver"], &["msrv"]] {
+            for words in [&["failpoints"][..], &["features"], &["api", "--semver"], &["msrv"], &["platforms"]] {
                 let mut xtask = Command::new(std::env::current_exe().context("cannot find xtask")?);
                 report.run_program(
                     words[0],
-                    xtask.args(words).args((!machine::may_install()).then_some("--no-install")),
+                    xtask.args(words).args((!packages::may_install()).then_some("--no-install")),
                 )?;
             }
         } else {

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use prost::Message as _;
+#[cfg(unix)]
 use rustix::fs::{FlockOperation, fcntl_lock};
+#[cfg(unix)]
 use rustix::io::Errno;
 use serde::Serialize;
 use serde_json::Value;
@@ -127,6 +129,10 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
             file => file.map_err(failed)?,
         };
+        // No server runs on Windows.
+        #[cfg(windows)]
+        held.push(file);
+        #[cfg(unix)]
         match fcntl_lock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => held.push(file),
             Err(Errno::AGAIN | Errno::ACCESS) => {

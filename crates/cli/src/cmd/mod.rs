@@ -45,7 +45,6 @@ mod watcher;
 pub(crate) mod watchers;
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -142,7 +141,7 @@ fn only_stentor(error: Error, message: &str) -> Failure {
 
 /// Returns the bytes of an argument, which may be invalid UTF-8.
 fn bytes(argument: &OsStr) -> Bytes {
-    Bytes::copy_from_slice(argument.as_bytes())
+    Bytes::copy_from_slice(argument.as_encoded_bytes())
 }
 
 // The prefix of a command that never takes a single key. People write `/app/`, `--prefix /app/` and `/app/ --prefix`.

@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io::BufRead;
-use std::os::unix::ffi::OsStringExt as _;
 
 use bytes::Bytes;
 use clap::{FromArgMatches as _, Subcommand};
@@ -153,7 +152,7 @@ pub(crate) fn words(line: &str) -> Result<Vec<OsString>> {
             }
         };
         let (word, after) = word.unzip();
-        words.extend(word.map(OsString::from_vec));
+        words.extend(word.map(crate::os::string).transpose()?);
         rest = after.unwrap_or_else(|| &rest[1..]).trim_start();
     }
     Ok(words)
