@@ -10,7 +10,7 @@ data-dir: /var/lib/stentor/data
 
 # Requires TLS and certificates from clients and members, and listens on all addresses. The directory
 # has ca.crt, tls.crt and tls.key from `stentorctl cert`, which the user stentor must be able to read.
-#stentor-cert-dir: /etc/stentor
+#cert-dir: /etc/stentor
 
 # The members of a cluster. With certificates, all of them can have the same file. Set this before the
 # first start: a server that has data never joins another cluster.
@@ -30,9 +30,9 @@ data-dir: /var/lib/stentor/data
 #quota-backend-bytes: 8GiB
 
 # Backups, which the server takes and verifies. Copy them to another machine.
-#stentor-snapshot-dir: /var/backups/stentor
-#stentor-snapshot-interval: 1d
-#stentor-snapshot-retention: 7
+#snapshot-dir: /var/backups/stentor
+#snapshot-interval: 1d
+#snapshot-retention: 7
 
 # Records who changed what, who logged in, and whose calls were refused.
 #audit-log: /var/log/stentor/audit.log

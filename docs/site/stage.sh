@@ -60,7 +60,7 @@ id_of() {
     run "id=\$(stentorctl member list | grep ', $1,' | cut -d, -f1)"
 }
 
-# Writes the files of a server and a client that don't come from `--stentor-cert-dir`.
+# Writes the files of a server and a client that don't come from `--cert-dir`.
 certificates() {
     stop_all
     stentorctl cert ca --members server=db.example --clients me

@@ -33,7 +33,8 @@ const FORMAT: u64 = 57;
 const SEMVER_CHECKS: &str = "0.51.0";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let (check, semver) = (args.flag("--check"), args.flag("--semver"));
+    let check = args.flag("--check");
+    let semver = args.flag("--semver");
     args.finish()?;
     let json = document(&machine::workspace_root(), "current-target")?;
     let format = format_of(&json[0])?;
@@ -146,7 +147,8 @@ fn format_of(json: &Path) -> Result<u64> {
 /// Returns removed lines, marked with `-`, and then added ones, marked with `+`.
 fn changes(old: &str, new: &str) -> Vec<String> {
     let lines = |text| str::lines(text).collect::<BTreeSet<_>>();
-    let (old, new) = (lines(old), lines(new));
+    let old = lines(old);
+    let new = lines(new);
     let removed = old.difference(&new).map(|line| format!("- {line}"));
     removed.chain(new.difference(&old).map(|line| format!("+ {line}"))).collect()
 }

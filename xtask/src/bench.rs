@@ -31,7 +31,9 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     if suite == "large" {
         return large(args);
     }
-    let (server, peer, alone) = (args.path("--server")?, args.path("--peer")?, args.flag("--alone"));
+    let server = args.path("--server")?;
+    let peer = args.path("--peer")?;
+    let alone = args.flag("--alone");
     let is_documented = !["quick", "sweep"].contains(&&*suite) && server.is_none() && peer.is_none() && !alone;
     // The peer comes first, since building takes minutes.
     let postgresql = (suite == "postgres").then(postgresql::install).transpose()?;

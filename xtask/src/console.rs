@@ -17,7 +17,8 @@ pub(crate) const USAGE: &str = "[--server PATH] [--screenshots] [--install-only]
   --install-only  Only install Chromium and the npm packages, so that `cargo xtask test` includes these tests";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let (server, screenshots) = (args.path("--server")?, args.flag("--screenshots"));
+    let server = args.path("--server")?;
+    let screenshots = args.flag("--screenshots");
     let install_only = args.flag("--install-only");
     args.finish()?;
     install_chromium()?;

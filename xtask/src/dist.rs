@@ -21,7 +21,8 @@ pub(crate) const RELEASE: &str = "[--target TRIPLE] [--programs DIR] [STEP...]
 Runs all steps, or the given ones; --list names them. See docs/development/releasing.md.";
 
 pub(crate) fn dist(mut args: Args) -> Result<()> {
-    let (target, programs) = (args.value::<String>("--target")?, args.path("--programs")?);
+    let target = args.value::<String>("--target")?;
+    let programs = args.path("--programs")?;
     let no_pack = args.flag("--no-pack");
     args.finish()?;
     if !no_pack {

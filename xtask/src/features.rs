@@ -27,7 +27,8 @@ Also checks TLS with each combination of provider and roots, and the server with
 const TLS_TEST_FEATURES: &str = "tls-ring,tls-native-roots,tls-webpki-roots,rustls-0_23,dangerous";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let (quick, handshakes) = (args.flag("--quick"), args.flag("--handshakes"));
+    let quick = args.flag("--quick");
+    let handshakes = args.flag("--handshakes");
     args.finish()?;
     if handshakes {
         let mut tests = cargo::cargo();

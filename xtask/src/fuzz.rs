@@ -67,7 +67,8 @@ fn random(options: &Options) -> Result<()> {
 /// Runs one target after the other with coverage guidance. The corpus is kept for the next run.
 fn libfuzzer(options: &Options) -> Result<()> {
     let kept = machine::cache_dir()?.join("fuzz");
-    let (corpus, crashes) = (kept.join("corpus"), kept.join("crashes"));
+    let corpus = kept.join("corpus");
+    let crashes = kept.join("crashes");
     let names = machine::capture(cargo::cargo().args(["run", "--locked", "--quiet", PACKAGE, "--"]).arg(&corpus))?;
     let wanted = |name: &&str| options.filter.as_deref().is_none_or(|filter| name.contains(filter));
     for name in names.lines().filter(wanted) {

@@ -28,7 +28,8 @@ pub(crate) const USAGE: &str = "[--server PATH] [--postgres] [FILTER]
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
     let postgresql = args.flag("--postgres").then(postgresql::install).transpose()?;
-    let (server, filter) = (args.path("--server")?, args.word()?.unwrap_or_default());
+    let server = args.path("--server")?;
+    let filter = args.word()?.unwrap_or_default();
     args.finish()?;
     ensure!(machine::on_path("go").is_some(), "the tests of Kubernetes need Go, which is not installed");
     let server = server.map_or_else(e2e::server, Ok)?;

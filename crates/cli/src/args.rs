@@ -134,7 +134,8 @@ pub(crate) fn command() -> clap::Command {
 
 /// Parses the command line. Prints help if requested, and then returns `None`.
 pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<Args>> {
-    let (command, mut args) = (command(), args.into_iter().collect::<Vec<_>>());
+    let command = command();
+    let mut args = args.into_iter().collect::<Vec<_>>();
     replace_guess(&command, &mut args);
     let mut path = vec![&command];
     names_first(&mut path, &mut args);

@@ -110,7 +110,9 @@ pub fn summarize(file: &mut impl Read, length: u64) -> Result<Summary, SnapshotE
     if size == 0 || size % BLOCK != 0 {
         return Err(SnapshotError::Length(length));
     }
-    let (mut hash, mut format, mut head) = (Sha256::new(), Format::Unknown, None);
+    let mut hash = Sha256::new();
+    let mut format = Format::Unknown;
+    let mut head = None;
     let mut buffer = vec![0; BUFFER];
     let mut left = size;
     while left > 0 {

@@ -48,7 +48,9 @@ mod tests {
 
     fn plain() -> Settings {
         let none = String::new();
-        let (cacert, cert, key) = (none.clone(), none.clone(), none);
+        let cacert = none.clone();
+        let cert = none.clone();
+        let key = none;
         Settings { cacert, cert, key, insecure_transport: true, insecure_skip_verify: false }
     }
 

@@ -497,7 +497,8 @@ mod tests {
             assert_eq!((read(&fault), fault.may_have_applied()), due, "{error:?}");
         }
         let made_here = Status::from_error(Box::new(std::io::Error::other("reset")));
-        let (endpoint, reason) = ("e:1".to_owned(), Reason::from("refused"));
+        let endpoint = "e:1".to_owned();
+        let reason = Reason::from("refused");
         let rows = [
             (Fault::Credentials { reason: reason.clone() }, Read::Elsewhere, false),
             (Fault::Tls { endpoint: endpoint.clone(), reason: reason.clone() }, Read::ElsewhereAndAgainstIt, false),

@@ -4,7 +4,7 @@ use divan::counter::ItemsCount;
 use divan::{AllocProfiler, Bencher, black_box};
 use stentor_mvcc::ChangeId;
 use stentor_mvcc::key_index::KeyIndex;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 #[global_allocator]
 static ALLOCATIONS: AllocProfiler = AllocProfiler::system();
@@ -69,7 +69,7 @@ fn page(bencher: Bencher<'_, '_>, keys: u64) {
     let (at, mut n) = (Revision::MAX, 0);
     let next = || {
         n += 1;
-        KeyRange::from_key(key(scattered(n) % (keys - PAGE as u64)).into_bytes())
+        KeyInterval::from_key(key(scattered(n) % (keys - PAGE as u64)).into_bytes())
     };
     let page = bencher.counter(ItemsCount::new(PAGE)).with_inputs(next);
     page.bench_local_refs(|range| view.range(range, at).take(PAGE).count());
@@ -78,6 +78,6 @@ fn page(bencher: Bencher<'_, '_>, keys: u64) {
 #[divan::bench(args = SIZES)]
 fn count(bencher: Bencher<'_, '_>, keys: u64) {
     let view = filled(keys).view();
-    let range = KeyRange::prefix("/registry/");
+    let range = KeyInterval::prefix("/registry/");
     bencher.bench_local(|| view.count(black_box(&range), Revision::MAX));
 }

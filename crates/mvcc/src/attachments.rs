@@ -65,7 +65,8 @@ impl Attachments {
         thread::scope(|scope| {
             let spawn = || thread::Builder::new().name("open".into()).spawn_scoped(scope, by_key).ok();
             let other = if attached.len() >= MANY_KEYS { spawn() } else { None };
-            let (mut by_lease, mut keys) = (HashTrieMapSync::default(), RedBlackTreeSetSync::default());
+            let mut by_lease = HashTrieMapSync::default();
+            let mut keys = RedBlackTreeSetSync::default();
             for (n, (lease, key)) in attached.iter().enumerate() {
                 keys.insert_mut(key.clone());
                 if attached.get(n + 1).is_none_or(|(next, _)| next != lease) {
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn keys_are_attached_to_their_last_lease_only() {
-        let (one, two) = (LeaseId(1), LeaseId(-2));
+        let one = LeaseId(1);
+        let two = LeaseId(-2);
         let mut attachments = Attachments::default();
         attachments.attach(b"k", Some(one)).unwrap();
         attachments.attach(b"k", Some(two)).unwrap();

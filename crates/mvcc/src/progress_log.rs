@@ -36,7 +36,8 @@ impl ProgressLog {
 
     /// Records that more units are done. This reads the clock, so add cheap units in batches.
     pub fn add(&self, units: u64) {
-        let (done, elapsed) = (self.done.fetch_add(units, Relaxed).saturating_add(units), self.begun.elapsed());
+        let done = self.done.fetch_add(units, Relaxed).saturating_add(units);
+        let elapsed = self.begun.elapsed();
         if self.is_due(elapsed) {
             let total = Some(self.total).filter(|total| *total > 0);
             // The total may be an estimate.
@@ -50,7 +51,8 @@ impl ProgressLog {
     pub(crate) fn while_running(what: &'static str, operation: &dyn Fn()) {
         use std::sync::mpsc::{self, RecvTimeoutError};
 
-        let ((running, ended), begun) = (mpsc::channel::<()>(), Instant::now());
+        let (running, ended) = mpsc::channel::<()>();
+        let begun = Instant::now();
         // The thread ends with the operation. Without it, only the lines are missing.
         let _ = std::thread::Builder::new().name("progress".to_owned()).spawn(move || {
             while ended.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {

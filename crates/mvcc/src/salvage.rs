@@ -137,7 +137,8 @@ impl Survey {
         let mut values = BTreeSet::new();
         let mut merge = Merge::new(runs)?;
         while let Some(item) = merge.next()? {
-            let (key, newest) = (|| Bytes::copy_from_slice(&item.key), item.changes[0]);
+            let key = || Bytes::copy_from_slice(&item.key);
+            let newest = item.changes[0];
             for change in &item.changes {
                 let is_needed = change.id.revision >= self.complete_from || (*change == newest && !newest.tombstone);
                 if is_needed && !self.has(change.id) {

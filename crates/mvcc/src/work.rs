@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn reads_give_up_at_the_limit() {
         let (store, old) = emptied();
-        let (sort_target, sort_order) = (SortTarget::Value.into(), SortOrder::Descend.into());
+        let sort_target = SortTarget::Value.into();
+        let sort_order = SortOrder::Descend.into();
         let sorted = RangeRequest { sort_target, sort_order, ..old.clone() };
         assert!(store.view().range_cost(&sorted) > KEYS * 100, "the estimate includes keys that were deleted since");
         for request in [old, sorted] {

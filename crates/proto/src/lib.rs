@@ -38,7 +38,7 @@ pub mod tls;
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{Code, EtcdError};
 pub use position::LogPosition;
-pub use range::{KeyInterval, KeyInterval as KeyRange, RangeEnd};
+pub use range::{KeyInterval, RangeEnd};
 pub use revision::Revision;
 pub use size::{ParseSizeError, parse_size};
 

@@ -22,7 +22,8 @@ mod tests {
 
     #[test]
     fn debug_output_has_no_passwords_or_tokens() {
-        let (name, secret) = ("alice".to_owned(), "secret".to_owned());
+        let name = "alice".to_owned();
+        let secret = "secret".to_owned();
         let texts = [
             format!("{:?}", AuthenticateRequest { name: name.clone(), password: secret.clone() }),
             format!("{:?}", AuthenticateResponse { header: None, token: secret.clone() }),

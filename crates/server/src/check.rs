@@ -106,7 +106,7 @@ fn peer_tls(config: &Config, warnings: &mut Vec<String>) -> Checked {
         return Err(TlsError::NoAuthority.into());
     }
     match tls::check_as_member(settings) {
-        // With --stentor-cert-dir, all members have the same CA and rules. Otherwise theirs may differ.
+        // With --cert-dir, all members have the same CA and rules. Otherwise theirs may differ.
         Err(error) if settings.allowed == Allowed::CommonNames(vec![MEMBER_NAME.into()]) => return Err(error.into()),
         Err(error) => warnings.push(error.to_string()),
         Ok(()) => {}

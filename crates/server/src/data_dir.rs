@@ -244,8 +244,11 @@ impl DataDir {
     /// Restores the snapshot in the directory. The store is built in a temporary directory and then moved to its final
     /// place. After an interruption, either the snapshot is restored again, or the complete store is recognized.
     fn restore_snapshot(&self, contents: &Contents) -> Result<(), DataDirError> {
-        let (path, failed) = (&self.path, |cause| self.failed(cause));
-        let (file, taken, restoring) = (path.join(SNAPSHOT), path.join(TAKEN), path.join(RESTORING));
+        let path = &self.path;
+        let failed = |cause| self.failed(cause);
+        let file = path.join(SNAPSHOT);
+        let taken = path.join(TAKEN);
+        let restoring = path.join(RESTORING);
         let is_untouched = file.try_exists().map_err(failed)?;
         if contents.ownership().is_some() || (contents.has_store && is_untouched) {
             return Err(DataDirError::Occupied { path: path.clone() });
@@ -596,7 +599,8 @@ mod tests {
 
     #[test]
     fn a_restored_member_does_not_take_an_earlier_log() {
-        let (folder, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let folder = tempfile::tempdir().unwrap();
+        let old = tempfile::tempdir().unwrap();
         fs::write(folder.path().join(SNAPSHOT), snapshot()).unwrap();
         fs::write(old.path().join("0000000000000001.log"), "").unwrap();
         let refused = open(folder.path(), old.path()).err().unwrap();

@@ -57,7 +57,8 @@ pub(crate) fn measure(
     precision: Precision,
     watched: &[WatchedRanges],
 ) -> Result<Measurement, Error> {
-    let (begun, view) = (Instant::now(), local.view());
+    let begun = Instant::now();
+    let view = local.view();
     let breakdown = usage(&view, prefix, precision, (local.environment.wall_unix_ms)(), view.clock_jumps(), watched)?;
     // Finding the watchers was part of the work.
     let watchers = u32::try_from(breakdown.total.watchers.value).unwrap_or(u32::MAX);

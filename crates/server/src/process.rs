@@ -75,7 +75,8 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
 
 async fn serve(config: &Config, log: &Logger) -> Result<(), Error> {
     let listen = |kind| signal(kind).map_err(Failure::Io);
-    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
     let mut hangup = listen(SignalKind::hangup())?;
     let threads = Threads {
         stop_time: Some(RUNTIME_STOP_TIME),
@@ -83,7 +84,8 @@ async fn serve(config: &Config, log: &Logger) -> Result<(), Error> {
         ..Threads::default()
     };
     let server = Server::spawn(config.clone(), Host::default(), threads)?;
-    let (mut states, mut timer) = (server.states(), interval(logging::REPORT_SUPPRESSED_EVERY));
+    let mut states = server.states();
+    let mut timer = interval(logging::REPORT_SUPPRESSED_EVERY);
     states.mark_changed();
     let signal = loop {
         tokio::select! {

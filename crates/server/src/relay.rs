@@ -130,7 +130,8 @@ fn client(relay: &RelayConfig, endpoints: &[String]) -> ClientBuilder {
     if let Some((user, file)) = relay.user.clone() {
         // Read for each login, so that the password can be changed without a restart.
         builder = builder.credentials_from(move || {
-            let (user, file) = (user.clone(), file.clone());
+            let user = user.clone();
+            let file = file.clone();
             async move {
                 let password = std::fs::read_to_string(&file)?;
                 Ok(Secret::password(user, password.trim_end_matches(['\r', '\n'])))

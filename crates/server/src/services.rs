@@ -56,7 +56,9 @@ pub(crate) fn routes(
             $server::new($service).max_decoding_message_size(limit).max_encoding_message_size(usize::MAX)
         };
     }
-    let (local, reads, writes) = (|| node.local.clone(), || node.reads.clone(), || node.writes.clone());
+    let local = || node.local.clone();
+    let reads = || node.reads.clone();
+    let writes = || node.writes.clone();
     let diagnostics = Diagnostics::new(node, config, metrics);
     let maintenance = MaintenanceService {
         local: local(),

@@ -109,7 +109,8 @@ impl WatchableStore {
     pub fn scan(&self, range: KeyRange) -> impl Iterator<Item = Result<KeyValue>> + '_ {
         let view = self.0.store.view();
         let request = |(key, range_end)| RangeRequest { key, range_end, limit: SCAN_PAIRS, ..RangeRequest::default() };
-        let (mut next, mut page) = (Some(to_wire(range.covering()).map(request)), Vec::new().into_iter());
+        let mut next = Some(to_wire(range.covering()).map(request));
+        let mut page = Vec::new().into_iter();
         std::iter::from_fn(move || {
             while page.len() == 0 {
                 let read = next.take()?.and_then(|request| {

@@ -121,7 +121,8 @@ impl Watches {
     }
 
     pub(crate) fn watch(&self, range: KeyRange, after: Revision) -> Watch {
-        let (shared, events) = (Arc::downgrade(&self.shared), VecDeque::new());
+        let shared = Arc::downgrade(&self.shared);
+        let events = VecDeque::new();
         Watch { shared, range, prev_kv: false, until: Revision::MAX, received: after, events, stream: Err(None) }
             .after(after)
     }
@@ -193,7 +194,8 @@ impl Watch {
     /// Like [`blocking_next`](Self::blocking_next), and returns [`Error::DeadlineExceeded`] after this time. That error
     /// doesn't end the watch.
     pub fn blocking_next_timeout(&mut self, timeout: Duration) -> Option<Result<WatchEvent>> {
-        let (waker, deadline) = (Waker::from(Arc::new(Unpark(thread::current()))), Instant::now().checked_add(timeout));
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        let deadline = Instant::now().checked_add(timeout);
         loop {
             if let Poll::Ready(item) = self.poll_event(&mut Context::from_waker(&waker)) {
                 return item;
@@ -223,9 +225,13 @@ impl Watch {
                 return Err(Error::FutureRevision { current });
             }
             let mut stream = WatchStream::open(hub, StreamOptions::default());
-            let (start_revision, prev_kv) = (self.received.next().get(), self.prev_kv);
+            let start_revision = self.received.next().get();
+            let prev_kv = self.prev_kv;
             stream.create(WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() });
-            let (store, hub, reader, response) = (store.clone(), hub.clone(), reader.clone(), Response::default());
+            let store = store.clone();
+            let hub = hub.clone();
+            let reader = reader.clone();
+            let response = Response::default();
             let live = Live { stream, store, hub, reader, response, is_reading: false, waker: None };
             let slot = Arc::new(Mutex::new(Some(live)));
             *next += 1;
@@ -334,7 +340,8 @@ impl Outbox for Response {
     }
 
     fn begin(&mut self, len: usize) {
-        (self.len, self.bytes) = (Some(len), Vec::with_capacity(len));
+        self.len = Some(len);
+        self.bytes = Vec::with_capacity(len);
     }
 
     fn put(&mut self, bytes: &[u8]) {

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use stentor_mvcc::{ChangeId, Record};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use crate::collections::span::Span;
 use crate::history::HistoryView;
@@ -171,7 +171,7 @@ impl Missed {
             let halfway = Revision::new(from.get().midpoint(to.get())).unwrap_or(to);
             return Ok(Lookup::ScanTo(halfway));
         };
-        let has_half = || history.changes_since(&KeyRange::all(), from, 2 * ids.len()).is_some();
+        let has_half = || history.changes_since(&KeyInterval::all(), from, 2 * ids.len()).is_some();
         if self.way == Way::Undecided && has_half() {
             return Ok(Lookup::ScanTo(to));
         }

@@ -114,7 +114,8 @@ fn measure(
         // Finding no events would pass for a revision without any.
         return Err(ReadFailure::Failed("stentor: the store was replaced by an older one".to_owned()));
     }
-    let (mut bytes, mut result) = (0, Ok(()));
+    let mut bytes = 0;
+    let mut result = Ok(());
     history.changes(from, last.revision, &mut |record| {
         let key = record.key();
         if record.id > last || (span.start() <= key && span.ends_before(key)) {
@@ -159,7 +160,8 @@ fn read_prev_kvs<'r>(
 ) -> Result<Vec<(ChangeId, PrevKv)>, ReadFailure> {
     let records: Vec<&Record> = records.collect();
     let mut found: Vec<(ChangeId, PrevKv)> = Vec::new();
-    let (mut bytes, mut ahead) = (0, Vec::new().into_iter());
+    let mut bytes = 0;
+    let mut ahead = Vec::new().into_iter();
     for (at, record) in records.iter().enumerate() {
         let may_end = !whole_revisions || found.last().is_none_or(|(last, _)| last.revision != record.id.revision);
         if bytes >= enough && may_end && !found.is_empty() {
@@ -213,7 +215,7 @@ fn previous(history: &dyn HistoryView, record: &Record) -> Result<Option<KeyValu
 mod tests {
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-    use stentor_proto::KeyRange;
+    use stentor_proto::KeyInterval;
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
     use super::*;
@@ -223,7 +225,7 @@ mod tests {
         let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
         let change = ChangeId::from(store.view().revision().next());
         let measurement = Measurement { watcher: WatcherKey { slot: 0, generation: 0 }, next: change, events: None };
-        let span = Span::of(&KeyRange::key("k"));
+        let span = Span::of(&KeyInterval::key("k"));
         let read = || measure(&store.view(), measurement, (&span, Options::default()), change, 1_000);
         assert!(matches!(read(), Err(ReadFailure::Failed(why)) if why.contains("replaced")));
         store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::Event;
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 /// A cluster with the same revisions as the local store, and possibly more keys and older history.
 ///
@@ -13,7 +13,7 @@ use stentor_proto::{EtcdError, KeyRange, Revision};
 /// locally as soon as it can. The methods are called while the stream is locked, so they must not block.
 pub trait Source: Send + Sync {
     /// Returns whether the local store has all keys of a range. The answer never changes.
-    fn is_copied(&self, range: &KeyRange) -> bool;
+    fn is_copied(&self, range: &KeyInterval) -> bool;
 
     /// Starts to read events, until the feed is dropped. The request has a start revision.
     fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed>;
@@ -27,12 +27,12 @@ pub trait Source: Send + Sync {
     fn permissions_version(&self) -> u64;
 
     /// Asks which of these ranges the client may no longer watch. The stream sends no events until it has the answer.
-    fn check_permissions(&self, ranges: Vec<KeyRange>) -> PermissionCheck;
+    fn check_permissions(&self, ranges: Vec<KeyInterval>) -> PermissionCheck;
 }
 
 /// Future for the ranges that a [`Source`] refuses, with the reasons. `None` ends the stream, so that the client
 /// resumes with new credentials.
-pub type PermissionCheck = Pin<Box<dyn Future<Output = Option<Vec<(KeyRange, EtcdError)>>> + Send>>;
+pub type PermissionCheck = Pin<Box<dyn Future<Output = Option<Vec<(KeyInterval, EtcdError)>>> + Send>>;
 
 /// Events of one remote watcher. Polled only while the client can take more data.
 pub trait Feed: Send {

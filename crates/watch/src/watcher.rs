@@ -94,7 +94,8 @@ impl Watcher {
         let (key, range_end) = self.span.range().to_wire();
         let filters = [(Options::NO_PUT, FilterType::Noput), (Options::NO_DELETE, FilterType::Nodelete)];
         let filters = filters.iter().filter(|(flag, _)| self.options.has(*flag)).map(|(_, f)| *f as i32).collect();
-        let (start_revision, prev_kv) = (self.from.get(), self.options.prev_kv());
+        let start_revision = self.from.get();
+        let prev_kv = self.options.prev_kv();
         WatchCreateRequest { key, range_end, start_revision, filters, prev_kv, ..Default::default() }
     }
 

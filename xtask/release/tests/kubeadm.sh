@@ -64,7 +64,7 @@ step "A separate cluster"
 mount -t tmpfs none /etc/kubernetes
 stentorctl cert ca --members m1,m2,m3 --clients root
 for m in m1 m2 m3; do
-    stentor --stentor-cert-dir certs/$m --data-dir $m --watch-progress-notify-interval 5s --initial-cluster-state auto \
+    stentor --cert-dir certs/$m --data-dir $m --watch-progress-notify-interval 5s --initial-cluster-state auto \
         --initial-cluster m1=https://m1:2380,m2=https://m2:2380,m3=https://m3:2380 \
         --listen-client-urls "https://127.0.0.1${m#m}:2379" --listen-peer-urls "https://127.0.0.1${m#m}:2380" &>$m.log &
 done

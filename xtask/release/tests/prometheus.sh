@@ -124,7 +124,7 @@ prometheus --config.file prometheus.yml --storage.tsdb.path data/prometheus >pro
 
 step "no alert fires in normal operation"
 certificate 365
-usual=("$(cluster 1 2 3)" "${tls[@]}" --stentor-snapshot-dir backups --stentor-snapshot-interval 10s --audit-log /dev/null)
+usual=("$(cluster 1 2 3)" "${tls[@]}" --snapshot-dir backups --snapshot-interval 10s --audit-log /dev/null)
 for n in 1 2 3; do member "$n" "${usual[@]}"; done
 ready 1 2 3
 member 4 relay --source http://127.0.0.1:2379
@@ -200,8 +200,8 @@ certificate 5
 wrapper=(prlimit --nofile=1024)
 member 5 "${tls[@]}" --quota-backend-bytes 1000000
 wrapper=()
-member 6 --data-dir small/data --audit-log small/audit.log --stentor-snapshot-dir small/backups --stentor-snapshot-interval 2s
-member 7 --stentor-slow-watcher-time 1s --max-request-bytes 200000 --stentor-max-buffer-bytes 1
+member 6 --data-dir small/data --audit-log small/audit.log --snapshot-dir small/backups --snapshot-interval 2s
+member 7 --slow-watcher-time 1s --max-request-bytes 200000 --max-buffer-bytes 1
 for n in 5 6 7; do
     ready "$n"
     scrape "stentor-$n" "$n"

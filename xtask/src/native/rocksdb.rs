@@ -139,7 +139,8 @@ pub(super) fn build(sources: &Libraries, dir: &Path) -> Result<()> {
     let work = dir.join("work");
     std::fs::create_dir(&work)?;
     let lz4 = sources.lz4.join("liblz4/lib");
-    let (mut commands, mut objects) = (Vec::new(), Vec::new());
+    let mut commands = Vec::new();
+    let mut objects = Vec::new();
     for (files, level) in [(&hot, "-O2"), (&cold, "-O0")] {
         for text in join_files(&root.join("rocksdb"), files)? {
             let unit = work.join(format!("unit{}.cc", objects.len()));
@@ -165,7 +166,8 @@ pub(super) fn build(sources: &Libraries, dir: &Path) -> Result<()> {
 
     // A linker keeps the first copy of an inline function. Linking the units here puts the optimised copies first.
     // The section groups have then done their job, and keeping them would cost GNU ld quadratic time.
-    let (linked, flags) = (work.join("rocksdb.o"), ["-r", "--unique", "--force-group-allocation", "-o"]);
+    let linked = work.join("rocksdb.o");
+    let flags = ["-r", "--unique", "--force-group-allocation", "-o"];
     machine::run(Command::new("ld").args(flags).arg(&linked).args(&objects))?;
     machine::run(Command::new("ar").arg("crs").arg(dir.join("librocksdb.a")).arg(linked))?;
     machine::remove_dir(&work)

@@ -40,7 +40,8 @@ impl Instances {
         }
         let mut changes = Vec::new();
         for instance in registered {
-            let (key, value) = (instance.pair().key(), instance.pair().value());
+            let key = instance.pair().key();
+            let value = instance.pair().value();
             let before = self.0.insert(key.clone(), Known { value: value.clone(), missing_since: None });
             if before.is_none_or(|before| before.value != value) {
                 changes.push(Change::Insert(key.clone(), instance.value().clone()));

@@ -112,7 +112,8 @@ impl TestServer {
     }
 
     async fn run(&self) -> Result<(), TestError> {
-        let (builder, disks) = (Server::builder().advertise(ADDRESS).flags(&self.flags), self.disks.lock().clone());
+        let builder = Server::builder().advertise(ADDRESS).flags(&self.flags);
+        let disks = self.disks.lock().clone();
         let running = builder.spawn_task(disks, self.port.clone(), environment());
         let running = running.map_err(|error| TestError::Flags(error.to_string()))?;
         running.ready().await.map_err(|error| TestError::Start(error.to_string()))?;
@@ -128,7 +129,8 @@ impl TestServer {
 
     /// Returns a builder for a client of this server. Its random jitter is the same in every run.
     pub fn builder(&self) -> ClientBuilder {
-        let (link, port) = (self.link.clone(), self.port.clone());
+        let link = self.link.clone();
+        let port = self.port.clone();
         Client::builder([ADDRESS]).seed(1).connector(move |_| std::future::ready(link.connect(|| port.connect())))
     }
 
@@ -248,7 +250,8 @@ impl TestServer {
         let node = self.running.lock().as_ref().and_then(Server::node).ok_or(TestError::Stopped)?;
         let store = node.store();
         let refused = |error: stentor_mvcc::Error| TestError::Refused(error.to_string());
-        let (mut reader, mut bytes) = (store.snapshot("testkit").map_err(refused)?, Vec::new());
+        let mut reader = store.snapshot("testkit").map_err(refused)?;
+        let mut bytes = Vec::new();
         while let Some(chunk) = reader.next_chunk(1 << 20).map_err(refused)? {
             bytes.extend_from_slice(&chunk);
         }
@@ -305,7 +308,8 @@ impl Drop for TestServer {
 /// Use the runtime's clock, so that a test can pause it.
 fn environment() -> Environment {
     let system = Environment::system();
-    let (begun, begun_unix_ms) = (tokio::time::Instant::now(), (system.wall_unix_ms)());
+    let begun = tokio::time::Instant::now();
+    let begun_unix_ms = (system.wall_unix_ms)();
     Environment {
         wall_unix_ms: Arc::new(move || begun_unix_ms + begun.elapsed().as_millis() as u64),
         workers: Workers::Tasks,

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use stentor_client::raw::Client;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use tokio::time::Instant;
 
@@ -174,7 +174,7 @@ impl CheckKeys {
     /// Reserves a prefix. Fails if it contains keys, because cleaning up would delete them.
     async fn reserve(session: &Session, prefix: String) -> Result<CheckKeys> {
         let client = session.connect().await?;
-        let (key, range_end) = KeyRange::prefix(prefix.clone()).to_wire();
+        let (key, range_end) = KeyInterval::prefix(prefix.clone()).to_wire();
         let found = client.call(RangeRequest { key, range_end, limit: 1, ..Default::default() }).await?;
         if !found.kvs.is_empty() {
             let quoted = go::quote(prefix.as_bytes());
@@ -191,7 +191,7 @@ impl CheckKeys {
     }
 
     async fn clean(&self, common: &Common) -> Result<()> {
-        let (key, range_end) = KeyRange::prefix(self.prefix.clone()).to_wire();
+        let (key, range_end) = KeyInterval::prefix(self.prefix.clone()).to_wire();
         let deleted = self.client.call(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
         if common.auto_compact {
             let revision = deleted.header.map_or(0, |h| h.revision);

@@ -54,7 +54,9 @@ impl Args {
         let mut scan = if self.values { scan } else { scan.keys_only() };
         let mut next = scan.next().await.transpose()?;
         show(format!("From {} to {}:\n", stamp(from), stamp(to)))?;
-        let (mut added, mut changed, mut removed) = (0_u64, 0_u64, 0_u64);
+        let mut added = 0_u64;
+        let mut changed = 0_u64;
+        let mut removed = 0_u64;
         while let Some(difference) = next {
             match difference {
                 Difference::Added(_) => added += 1,
@@ -65,7 +67,8 @@ impl Args {
             next = scan.next().await.transpose()?;
         }
         show(format!("{added} added, {changed} changed, {removed} removed\n"))?;
-        let (from, to) = (from.revision, to.revision);
+        let from = from.revision;
+        let to = to.revision;
         let history = session.command(&format!("history --since {}{}", from.min(to), self.keys.arguments()));
         if added + changed + removed == 0 {
             eprintln!("Changes that were reverted in between don't show here, but in:\n  {history}");

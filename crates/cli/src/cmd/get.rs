@@ -146,7 +146,8 @@ impl Args {
             return Err(Failure::args("print-value-only is only for `--write-out=simple`"));
         }
         session.printer.refuse(Format::Table)?;
-        let (is_one_key, limit) = (request.range_end.is_empty(), request.limit);
+        let is_one_key = request.range_end.is_empty();
+        let limit = request.limit;
         let session = &session.patient_if(!is_one_key);
         let shown = if self.print_value_only { Show::Values } else { Show::Pairs };
         let response = match at {

@@ -26,7 +26,8 @@ pub(super) async fn connect(session: &Session, endpoint: &str) -> Result<Client,
         Err(error) => return Err(text(&error)),
     };
     // A login needs a leader, so it hides what else is wrong.
-    let (anonymous, endpoint) = (session.without_login(), [endpoint.to_owned()]);
+    let anonymous = session.without_login();
+    let endpoint = [endpoint.to_owned()];
     let why = match timeout(EXPLANATION_TIME, anonymous.connect_once(&endpoint)).await {
         Ok(Ok(client)) => explain(&client).await.unwrap_or_else(|| {
             "it accepts connections but no logins, which happens if it has no leader or is overloaded".to_owned()
@@ -96,7 +97,8 @@ async fn explain(client: &Client) -> Option<String> {
     if let Ok(Ok(relay)) = relay
         && relay.state() != State::Promoted
     {
-        let (state, source) = (relay.state().as_str_name().to_lowercase(), relay.source.join(","));
+        let state = relay.state().as_str_name().to_lowercase();
+        let source = relay.source.join(",");
         return Some(format!("it is a relay in the state {state}, and needs an answer from its source {source}"));
     }
     let unapplied = status.raft_index.saturating_sub(status.raft_applied_index);
@@ -137,7 +139,8 @@ fn missing_voters(members: &[MemberProgress]) -> String {
     if missing.is_empty() {
         return String::new();
     }
-    let (needed, all) = (voters.len() / 2 + 1, voters.len());
+    let needed = voters.len() / 2 + 1;
+    let all = voters.len();
     format!("; it can't reach {}, and the cluster needs {needed} of its {all} voters", missing.join(", "))
 }
 

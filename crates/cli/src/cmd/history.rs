@@ -74,12 +74,14 @@ impl Args {
         if self.diff {
             printer.refuse(Format::Table)?;
         }
-        let (is_json, is_prefix) = (printer.format == Format::Json, self.keys.is_prefix());
+        let is_json = printer.format == Format::Json;
+        let is_prefix = self.keys.is_prefix();
         let history = session.patient().client()?.history();
         let since = self.resolve(&history).await?;
         let limit = self.limit.unwrap_or(if is_prefix && self.since.is_none() { PREFIX_LIMIT } else { 0 }) as u64;
         let mut changes = self.changes(&history, since, is_json || self.diff);
-        let (mut tally, mut versions) = (Tally::default(), Vec::new());
+        let mut tally = Tally::default();
+        let mut versions = Vec::new();
         let more = loop {
             let Some((version, previous)) = changes.next().await? else { break false };
             if limit > 0 && tally.changes == limit {

@@ -3,7 +3,7 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use serde::Serialize;
 use stentor_client::raw::Client;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::bytes;
@@ -54,7 +54,8 @@ impl Args {
         if all > 0 && !prefix.ends_with(b"/") && reader.count(&with_slash).await? == all {
             prefix = with_slash;
         }
-        let (mut rest, mut listed) = (Some(KeyRange::prefix(prefix.clone()).to_wire()), Vec::new());
+        let mut rest = Some(KeyInterval::prefix(prefix.clone()).to_wire());
+        let mut listed = Vec::new();
         while let Some((start, end)) = rest {
             let (entries, next) = reader.page(start, end.clone(), (!self.recursive).then_some(prefix.len())).await?;
             rest = next.map(|next| (next, end));
@@ -127,14 +128,14 @@ impl Reader {
             // The group may continue for millions of keys, so these are counted instead of read.
             Some(Entry { key, keys, .. }) => {
                 *keys = self.count(key).await?;
-                Some(KeyRange::prefix(key.clone()).to_wire().1)
+                Some(KeyInterval::prefix(key.clone()).to_wire().1)
             }
         };
         Ok((entries, next))
     }
 
     async fn count(&mut self, prefix: &Bytes) -> Result<i64> {
-        let (key, range_end) = KeyRange::prefix(prefix.clone()).to_wire();
+        let (key, range_end) = KeyInterval::prefix(prefix.clone()).to_wire();
         Ok(self.read(RangeRequest { key, range_end, count_only: true, ..Default::default() }).await?.count)
     }
 

@@ -124,7 +124,8 @@ impl Args {
     }
 
     fn prefixes(&self) -> Result<Prefixes> {
-        let (source, destination) = (bytes(&self.prefix), bytes(&self.dest_prefix));
+        let source = bytes(&self.prefix);
+        let destination = bytes(&self.dest_prefix);
         let destination = match (self.no_dest_prefix, destination.is_empty()) {
             (true, false) => {
                 return Err(Failure::args(

@@ -141,7 +141,8 @@ fn warnings(name: &str, change: &MemberChange) -> Vec<String> {
     let is_local = |member: &&Member| member.peer_ur_ls.iter().all(|url| is_loopback(url));
     if !members().filter(is_new).all(|member| is_local(&member)) {
         warnings.extend(members().filter(|member| !is_new(member) && is_local(member)).map(|member| {
-            let (id, urls) = (member.id, member.peer_ur_ls.join(","));
+            let id = member.id;
+            let urls = member.peer_ur_ls.join(",");
             format!(
                 "Warning: {name} can't reach member {id:x} at {urls}, which is a loopback address. Start that member \
                  with --listen-peer-urls set to an address that other machines can reach, then run `member update \
@@ -228,14 +229,18 @@ mod tests {
 
     #[test]
     fn the_printed_environment_names_every_member() {
-        let (a, b, c) = (member(1, "a", "http://a:1"), member(0xb2, "", "http://b:1"), member(3, "", "http://c:1"));
+        let a = member(1, "a", "http://a:1");
+        let b = member(0xb2, "", "http://b:1");
+        let c = member(3, "", "http://c:1");
         let text = environment("c", "http://c:1", &added(&[a, b, c]));
         assert!(text.contains(r#"ETCD_INITIAL_CLUSTER="a=http://a:1,b2=http://b:1,c=http://c:1""#), "{text}");
     }
 
     #[test]
     fn a_second_voter_stops_writes_until_it_runs() {
-        let (a, b, c) = (member(1, "a", "http://a:1"), member(2, "", "http://b:1"), member(3, "", "http://c:1"));
+        let a = member(1, "a", "http://a:1");
+        let b = member(2, "", "http://b:1");
+        let c = member(3, "", "http://c:1");
         let warnings_shown = warnings("b", &added(&[a.clone(), b.clone()]));
         assert!(
             warnings_shown.len() == 1

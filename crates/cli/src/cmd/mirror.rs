@@ -53,7 +53,8 @@ impl<'a> Mirror<'a> {
         max_txn_ops: usize,
         written: &'a Cell<u64>,
     ) -> Mirror<'a> {
-        let (copied, seen) = (Copied::default(), Revision::ZERO);
+        let copied = Copied::default();
+        let seen = Revision::ZERO;
         Mirror { source, destination, prefixes, max_txn_ops, copied, seen, written }
     }
 
@@ -155,7 +156,8 @@ impl<'a> Mirror<'a> {
             // A transaction may write each key only once, so keep the last of several changes.
             let mut changes = BTreeMap::new();
             for event in events {
-                let (key, value) = (event.kv().key(), event.kv().value());
+                let key = event.kv().key();
+                let value = event.kv().value();
                 let value = match event.kind() {
                     EventKind::Put => Some(value.clone()),
                     EventKind::Delete => None,
@@ -173,14 +175,17 @@ impl<'a> Mirror<'a> {
     /// Writes changes of different keys in as few transactions as possible. Retries while the destination is
     /// unavailable.
     async fn write(&mut self, changes: &[Change]) -> Result<()> {
-        let (mut rest, mut most, mut is_reported) = (changes, self.max_txn_ops, false);
+        let mut rest = changes;
+        let mut most = self.max_txn_ops;
+        let mut is_reported = false;
         while !rest.is_empty() {
             let (now, later) = rest.split_at(fitting_changes(rest, most));
             match self.destination.txn().then_all(now.iter().map(|change| self.prefixes.step(change))).await {
                 Ok(_) => {
                     now.iter().for_each(|change| self.copied.take(change));
                     self.written.set(self.written.get() + now.len() as u64);
-                    (rest, is_reported) = (later, false);
+                    rest = later;
+                    is_reported = false;
                 }
                 Err(error) if now.len() > 1 && is_too_much(&error) => most = now.len() / 2,
                 // The write may have been applied; repeating it is harmless.

@@ -51,7 +51,7 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use stentor_client::raw::{self, Client, Error, Unary};
 use stentor_proto::etcdserverpb::{Member, MemberListRequest};
-use stentor_proto::{EtcdError, KeyRange, RangeEnd};
+use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
 use crate::args::Command;
 use crate::failure::{Failure, Result, text};
@@ -189,7 +189,7 @@ fn linearizable(consistency: &str) -> Result<bool> {
 }
 
 /// Returns the range selected by a key, an optional range end, `--prefix` and `--from-key`.
-fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Result<KeyRange> {
+fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Result<KeyInterval> {
     if prefix && from_key {
         return Err(Failure::args("`--prefix` and `--from-key` cannot be set at the same time, choose one"));
     }
@@ -197,11 +197,11 @@ fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Re
         Some(_) if prefix || from_key => {
             Err(Failure::args("too many arguments, only accept one argument when `--prefix` or `--from-key` is set"))
         }
-        Some(end) => Ok(KeyRange::from_wire(key, end)),
-        None if prefix => Ok(KeyRange::prefix(key)),
-        None if from_key && key.is_empty() => Ok(KeyRange::all()),
-        None if from_key => Ok(KeyRange::from_key(key)),
-        None => Ok(KeyRange::key(key)),
+        Some(end) => Ok(KeyInterval::from_wire(key, end)),
+        None if prefix => Ok(KeyInterval::prefix(key)),
+        None if from_key && key.is_empty() => Ok(KeyInterval::all()),
+        None if from_key => Ok(KeyInterval::from_key(key)),
+        None => Ok(KeyInterval::key(key)),
     }
 }
 
@@ -220,7 +220,7 @@ fn lacks_prefix(key: &[u8], range_end: &[u8]) -> bool {
 
 /// Converts the range of a request to the client's type.
 fn client_range(key: Bytes, range_end: Bytes) -> stentor_client::KeyRange {
-    let range = KeyRange::from_wire(key, range_end);
+    let range = KeyInterval::from_wire(key, range_end);
     match range.end() {
         RangeEnd::Single => stentor_client::KeyRange::key(range.start()),
         RangeEnd::Before(end) => stentor_client::KeyRange::interval(range.start(), end),

@@ -54,7 +54,8 @@ impl Command {
 
 /// Prints the status of all endpoints that answer. Fails afterwards if one didn't.
 async fn status(session: &Session) -> Result<()> {
-    let (mut answers, mut result) = (Vec::new(), Ok(()));
+    let mut answers = Vec::new();
+    let mut result = Ok(());
     for endpoint in session.given_endpoints()? {
         match call_one(session, endpoint, relaypb::StatusRequest {}).await {
             Ok(status) => answers.push((endpoint.clone(), status)),

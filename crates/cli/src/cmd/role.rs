@@ -1,7 +1,7 @@
 use std::ffi::OsString;
 
 use bytes::Bytes;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::authpb::Permission;
 use stentor_proto::authpb::permission::Type;
 use stentor_proto::etcdserverpb::{
@@ -102,7 +102,8 @@ impl Command {
             }
             Command::GrantPermission { role_type_and_keys, range } => {
                 let [role, access, keys @ ..] = role_type_and_keys.as_slice() else { return Err(grant_usage()) };
-                let (name, perm_type) = (text(role), access_type(&text(access))?);
+                let name = text(role);
+                let perm_type = access_type(&text(access))?;
                 let (key, range_end) = range.of(keys)?.ok_or_else(grant_usage)?.to_wire();
                 let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
                 let done = format!("Role {name} updated").into_bytes();
@@ -135,7 +136,7 @@ impl Command {
 
 impl Range {
     /// Returns the range of a permission, or `None` without a key.
-    fn of(&self, keys: &[OsString]) -> Result<Option<KeyRange>> {
+    fn of(&self, keys: &[OsString]) -> Result<Option<KeyInterval>> {
         if self.prefix && self.from_key {
             return Err(Failure::args("--from-key and --prefix flags are mutually exclusive"));
         }
@@ -145,10 +146,10 @@ impl Range {
             Some(_) if self.prefix || self.from_key => {
                 Err(Failure::args(format!("unexpected endkey argument with --{flag} flag")))
             }
-            Some(end) => Ok(Some(KeyRange::from_wire(first(key), end))),
-            None if self.prefix => Ok(Some(KeyRange::prefix(key))),
-            None if self.from_key => Ok(Some(KeyRange::from_key(first(key)))),
-            None => Ok(Some(KeyRange::key(first(key)))),
+            Some(end) => Ok(Some(KeyInterval::from_wire(first(key), end))),
+            None if self.prefix => Ok(Some(KeyInterval::prefix(key))),
+            None if self.from_key => Ok(Some(KeyInterval::from_key(first(key)))),
+            None => Ok(Some(KeyInterval::key(first(key)))),
         }
     }
 }

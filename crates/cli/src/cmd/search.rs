@@ -3,7 +3,7 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use stentor_client::history::Moment;
 use stentor_client::raw::{Client, Error};
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::historypb::{self, SearchRequest, SearchResponse, moment::At};
 
 use super::lease_holder::Interrupts;
@@ -64,7 +64,8 @@ impl Args {
         }
         let client = session.patient().connect().await?;
         let mut interrupts = Interrupts::listen()?;
-        let (mut found, mut count) = (SearchResponse::default(), 0);
+        let mut found = SearchResponse::default();
+        let mut count = 0;
         let ended = tokio::select! {
             ended = self.search(&client, session, revision, &mut found, &mut count) => ended,
             () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
@@ -97,7 +98,7 @@ impl Args {
         found: &mut SearchResponse,
         count: &mut u64,
     ) -> Result<()> {
-        let (first, range_end) = KeyRange::prefix(self.within.as_deref().map(bytes).unwrap_or_default()).to_wire();
+        let (first, range_end) = KeyInterval::prefix(self.within.as_deref().map(bytes).unwrap_or_default()).to_wire();
         let mut key = first.max(self.start.as_deref().map(bytes).unwrap_or_default());
         loop {
             let request = SearchRequest {
@@ -117,9 +118,10 @@ impl Args {
                 show(session.printer.matches(&page.matches))?;
             }
             *count += page.matches.len() as u64;
-            (key, revision) = (page.next_key.clone(), page.at.map(|at| at.revision));
-            let (searched_keys, restricted) =
-                (found.searched_keys + page.searched_keys, found.restricted || page.restricted);
+            key = page.next_key.clone();
+            revision = page.at.map(|at| at.revision);
+            let searched_keys = found.searched_keys + page.searched_keys;
+            let restricted = found.restricted || page.restricted;
             *found = SearchResponse { matches, searched_keys, restricted, ..page };
             if key.is_empty() || (1..=*count).contains(&self.limit.into()) {
                 return Ok(());

@@ -99,7 +99,8 @@ fn value(version: Option<&Version>) -> Option<&[u8]> {
 
 fn overtaken(change: &Difference, revision: Revision, session: &Session) -> Failure {
     let later = change.before().map_or_else(|| "deleted".to_owned(), |now| format!("changed again in {}", origin(now)));
-    let (dashes, key) = (if change.key().starts_with(b"-") { "-- " } else { "" }, crate::escape::shell(change.key()));
+    let dashes = if change.key().starts_with(b"-") { "-- " } else { "" };
+    let key = crate::escape::shell(change.key());
     let restore = session.command(&format!("restore-keys --values --at {} {dashes}{key}", revision.previous()));
     let message = format!(
         "nothing was changed, because {} was {later}. Undo the later changes first, or discard those of this key:\n  \

@@ -49,7 +49,8 @@ pub(crate) async fn run(session: &Session, env: &[OsString]) -> Result<()> {
                 let watcher = args.watcher(env)?;
                 let (asks, asked) = mpsc::channel(1);
                 progress.push(asks);
-                let (client, session) = (client.clone(), session.clone());
+                let client = client.clone();
+                let session = session.clone();
                 watches.spawn(async move { watcher.run(&client, &session, asked).await });
             }
             Err(complaint) => eprintln!("{complaint}"),

@@ -144,7 +144,8 @@ mod tests {
         let session = Session::new(&Globals::default(), |_| None, |_| unreachable!()).unwrap();
         let range = KeyRange::key("k");
         let watcher = Watcher { range, revision: 0, since: None, prev_kv: false, progress_notify: false, exec: None };
-        let (client, (progress, asked)) = (server.client(), mpsc::channel(1));
+        let client = server.client();
+        let (progress, asked) = mpsc::channel(1);
         let replace = async {
             // The watcher takes the first request only once the server has confirmed it.
             progress.send(()).await.unwrap();

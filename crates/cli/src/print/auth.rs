@@ -1,6 +1,6 @@
 //! Formats answers about users, roles and permissions.
 
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::authpb::permission::Type;
 use stentor_proto::etcdserverpb::{
     AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserGetResponse, AuthUserListResponse,
@@ -69,7 +69,7 @@ fn names(header: Option<ResponseHeader>, field: &str, names: &[String]) -> impl 
 /// Formats a range like etcdctl, and notes if it is a prefix.
 fn permission_text(key: &[u8], range_end: &[u8]) -> Vec<u8> {
     let range = range_text(key, range_end);
-    let prefix = KeyRange::prefix(key.to_vec()).to_wire().1;
+    let prefix = KeyInterval::prefix(key.to_vec()).to_wire().1;
     if key.is_empty() || range_end != prefix {
         return range;
     }

@@ -78,7 +78,8 @@ fn alarm(errors: &[String]) -> &'static str {
 /// Returns the lines below the table.
 fn notes(response: &TopResponse) -> String {
     let total = response.total.clone().unwrap_or_default();
-    let (used, quota) = (response.used_bytes, response.quota_bytes);
+    let used = response.used_bytes;
+    let quota = response.quota_bytes;
     let mut out = format!("The store uses {}", size(used));
     out += &match used.saturating_mul(100).checked_div(quota) {
         Some(percent) => format!(" of its quota of {} ({percent} %).", size(quota)),

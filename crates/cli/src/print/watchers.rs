@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use stentor_proto::introspectionpb::{Watcher, WatcherState, WatchersResponse};
 use stentor_proto::serialize::state_name;
-use stentor_proto::{KeyRange, RangeEnd};
+use stentor_proto::{KeyInterval, RangeEnd};
 
 use super::{Format, Printer, coverage, size};
 use crate::table::Table;
@@ -130,14 +130,14 @@ impl Printer {
     /// Formats the range of a watcher.
     fn range(&self, w: &Watcher) -> String {
         let key = |key: &[u8]| cut(if self.hex { self.key(key) } else { go::quote(key) }, KEY_CHARS);
-        let range = KeyRange::from_wire(w.key.clone(), w.range_end.clone());
-        if range == KeyRange::all() {
+        let range = KeyInterval::from_wire(w.key.clone(), w.range_end.clone());
+        if range == KeyInterval::all() {
             return "all keys".to_owned();
         }
         match range.end() {
             RangeEnd::Single => key(&w.key),
             RangeEnd::Unbounded => format!("[{}, ..)", key(&w.key)),
-            RangeEnd::Before(_) if range == KeyRange::prefix(w.key.clone()) => format!("{}...", key(&w.key)),
+            RangeEnd::Before(_) if range == KeyInterval::prefix(w.key.clone()) => format!("{}...", key(&w.key)),
             RangeEnd::Before(end) => format!("[{}, {})", key(&w.key), key(end)),
         }
     }
@@ -208,7 +208,8 @@ fn summary(r: &WatchersResponse) -> String {
 
 /// Returns the lines that say what the rows leave out.
 fn notes(list: &WatcherList) -> String {
-    let (r, all) = (&list.response, list.response.totals.unwrap_or_default().matching);
+    let r = &list.response;
+    let all = list.response.totals.unwrap_or_default().matching;
     let listed = if list.streams_only { r.streams.iter().map(|s| s.matching).sum() } else { r.watchers.len() as u64 };
     let mut out = String::new();
     if listed < all {

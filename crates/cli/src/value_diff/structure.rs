@@ -61,7 +61,8 @@ fn lists(path: &str, old: &[Value], new: &[Value], out: &mut Vec<Line>) {
             continue;
         }
         loop {
-            let (from, to) = (removed.next(), added.next());
+            let from = removed.next();
+            let to = added.next();
             let Some(index) = to.or(from) else { break };
             values(&format!("{path}[{index}]"), from.and_then(|at| old.get(at)), to.and_then(|at| new.get(at)), out);
         }

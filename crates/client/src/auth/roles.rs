@@ -73,7 +73,9 @@ impl Client {
     /// Returns [`RoleNotFound`](ErrorKind::RoleNotFound), [`NotGranted`](ErrorKind::NotGranted) if the role has no
     /// permission for exactly this range, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_revoke_permission(&self, role: impl Into<String>, range: KeyRange) -> Result<()> {
-        let (role, mut revoked, mut missing) = (role.into(), false, None);
+        let role = role.into();
+        let mut revoked = false;
+        let mut missing = None;
         for part in self.namespace().range(&range)?.parts() {
             let (key, range_end) = part.to_wire();
             let request = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };

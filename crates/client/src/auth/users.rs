@@ -86,7 +86,8 @@ impl Client {
     /// Returns [`UserExists`](ErrorKind::UserExists), [`InvalidArgument`](ErrorKind::InvalidArgument) if the name or
     /// the password is empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_add(&self, name: impl Into<String>, password: impl Into<String>) -> Result<()> {
-        let (name, password) = (given("name", name.into())?, given("password", password.into())?);
+        let name = given("name", name.into())?;
+        let password = given("password", password.into())?;
         self.change(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() }).await
     }
 
@@ -96,7 +97,8 @@ impl Client {
     /// # Errors
     /// Returns the errors of [`user_add`](Self::user_add).
     pub async fn user_add_without_password(&self, name: impl Into<String>) -> Result<()> {
-        let (name, options) = (given("name", name.into())?, Some(UserAddOptions { no_password: true }));
+        let name = given("name", name.into())?;
+        let options = Some(UserAddOptions { no_password: true });
         self.change(AuthUserAddRequest { name, options, ..AuthUserAddRequest::default() }).await
     }
 
@@ -134,7 +136,8 @@ impl Client {
     /// Returns [`UserNotFound`](ErrorKind::UserNotFound), [`InvalidArgument`](ErrorKind::InvalidArgument) if the
     /// password is empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn user_change_password(&self, name: impl Into<String>, password: impl Into<String>) -> Result<()> {
-        let (name, password) = (name.into(), given("password", password.into())?);
+        let name = name.into();
+        let password = given("password", password.into())?;
         let request = AuthUserChangePasswordRequest { name, password, ..AuthUserChangePasswordRequest::default() };
         self.change(request).await
     }

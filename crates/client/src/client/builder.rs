@@ -324,7 +324,9 @@ impl ClientBuilder {
     pub fn build(self) -> Result<Client> {
         let (endpoints, dial) = self.dialling().map_err(|fault| Error::from_fault(&fault))?;
         let mut random = Random::seeded(self.seed.unwrap_or_else(Random::seed_of_system));
-        let (backoff, try_timeout, observer) = (self.backoff, self.try_timeout, self.observer);
+        let backoff = self.backoff;
+        let try_timeout = self.try_timeout;
+        let observer = self.observer;
         let owner = Owner::new(self.runtime).map_err(|error| {
             Error::with(ErrorKind::Other, Reason::of(error).context("can't start the client's thread"))
         })?;

@@ -157,7 +157,8 @@ impl Client {
             None => ended.await,
             Some(timeout) => tokio::time::timeout(timeout, ended).await.unwrap_or_default(),
         }
-        let (left, why) = (core.lifetime.leases_left(), core.why_unavailable());
+        let left = core.lifetime.leases_left();
+        let why = core.why_unavailable();
         core.lifetime.close();
         self.hub.close();
         core.pool.set_endpoints(Vec::new());

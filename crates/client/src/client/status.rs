@@ -46,7 +46,8 @@ impl Client {
     /// # }
     /// ```
     pub fn status(&self) -> ClientStatus {
-        let (now, pool) = (Instant::now(), &self.core().pool);
+        let now = Instant::now();
+        let pool = &self.core().pool;
         let counts = self.hub.counts();
         let known = pool.endpoints();
         let health = pool.health();

@@ -73,7 +73,8 @@ fn verified(
     try_stream! {
         let failed = |fault| Error::from_fault(&fault).at(&endpoint);
         let broken = |status| failed(Fault::from_status(&status, endpoint.as_str()));
-        let (mut sum, mut is_whole) = (Checksum::default(), false);
+        let mut sum = Checksum::default();
+        let mut is_whole = false;
         while let Some(chunk) = chunks.message().await.map_err(broken)? {
             sum.add(&chunk.blob);
             is_whole = chunk.remaining_bytes == 0;

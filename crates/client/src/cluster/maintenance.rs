@@ -141,7 +141,8 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, the alarm may or may not have been disarmed.
     pub async fn alarm_disarm(&self, alarm: Alarm) -> Result<Vec<Alarm>> {
-        let (action, member_id) = (AlarmAction::Deactivate as i32, alarm.member.get());
+        let action = AlarmAction::Deactivate as i32;
+        let member_id = alarm.member.get();
         self.alarm(AlarmRequest { action, member_id, alarm: alarm.kind.to_wire() }).await
     }
 
@@ -189,7 +190,8 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn hash_kv(&self, at: Revision) -> Result<HashKv> {
-        let (request, timeouts) = (HashKvRequest { revision: at.get() }, self.core.timeouts().unlimited_answer());
+        let request = HashKvRequest { revision: at.get() };
+        let timeouts = self.core.timeouts().unlimited_answer();
         let answered = self.core.call_within(timeouts, Purpose::Bulk, Retry::Always, request).await?;
         let answer = answered.answer;
         Ok(HashKv {
@@ -209,7 +211,8 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn defragment(&self) -> Result<()> {
-        let (request, timeouts) = (DefragmentRequest {}, self.core.timeouts().unlimited_answer());
+        let request = DefragmentRequest {};
+        let timeouts = self.core.timeouts().unlimited_answer();
         self.core.call_within(timeouts, Purpose::Bulk, Retry::IfNotApplied, request).await.map(|_| ())
     }
 

@@ -166,9 +166,11 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
         F: Into<BoxError>,
     {
         async move {
-            let (handler, cleanup) = (&handler, &cleanup);
+            let handler = &handler;
+            let cleanup = &cleanup;
             let namespace = self.collection.client().namespace().clone();
-            let (namespace, state) = (&namespace, &self.state.clone());
+            let namespace = &namespace;
+            let state = &self.state.clone();
             let execute = |Run { key, value, exists, failures }, leadership| async move {
                 let context = Context { state: Arc::clone(state), failures, leadership };
                 let run = async {
@@ -332,7 +334,8 @@ impl<T: Send + Sync + 'static> Term<T> {
         &self,
         work: &mut Work<'_, T, S>,
     ) -> std::result::Result<(Snapshot<Entry<T>>, Subscription<Entry<T>>), End> {
-        let (mut failures, mut pauses) = (0_u32, work.backoff.start());
+        let mut failures = 0_u32;
+        let mut pauses = work.backoff.start();
         loop {
             let (content, mut changes) = self.copy.subscribe();
             let Some(on_start) = &work.on_start else { return Ok((content, changes)) };

@@ -121,7 +121,8 @@ impl<V: Clone> Schedule<V> {
     pub(super) fn changed(&mut self, key: Bytes, value: V, now: Instant) {
         match self.keys.get_mut(&key) {
             Some(slot) => {
-                (slot.value, slot.exists) = (value, true);
+                slot.value = value;
+                slot.exists = true;
                 self.wake_up(&key, now);
             }
             None => self.insert(key, value, Found::Created),
@@ -169,7 +170,8 @@ impl<V: Clone> Schedule<V> {
             bug!("{key:?} is ready, but unknown");
             return None;
         };
-        (slot.phase, slot.handled) = (Phase::Running { cleanup: !slot.exists, changed: false }, true);
+        slot.phase = Phase::Running { cleanup: !slot.exists, changed: false };
+        slot.handled = true;
         self.running += 1;
         Some(Run { value: slot.value.clone(), exists: slot.exists, failures: slot.failures, key })
     }
@@ -191,7 +193,8 @@ impl<V: Clone> Schedule<V> {
             let earliest = now + pause.min(CHANGE_DELAY);
             return self.wait(key, if changed { earliest } else { now + pause }, earliest);
         }
-        (slot.failures, slot.pauses) = (0, None);
+        slot.failures = 0;
+        slot.pauses = None;
         // No handler has seen a key that was created again during its cleanup.
         slot.handled = !cleanup;
         match outcome {
@@ -493,7 +496,8 @@ mod tests {
                     let content = keys.iter().filter_map(|(key, known)| Some(((*key).into(), known.stored?)));
                     test.schedule.begin(content.collect::<Vec<_>>());
                     for key in keys.values_mut() {
-                        (key.running, key.seen) = (None, key.seen || key.stored.is_some());
+                        key.running = None;
+                        key.seen = key.seen || key.stored.is_some();
                     }
                 }
                 _ => {
@@ -534,7 +538,8 @@ mod tests {
         assert!(key.running.is_none(), "{name} runs twice");
         assert_eq!(state, key.stored, "{name} has another state");
         assert!(exists || key.seen, "{name} has nothing to clean up");
-        (key.running, key.seen) = (Some(state), true);
+        key.running = Some(state);
+        key.seen = true;
         assert!(keys.values().filter(|key| key.running.is_some()).count() <= concurrency);
     }
 
@@ -543,7 +548,8 @@ mod tests {
         let (name, key) = keys.iter_mut().find(|(_, key)| key.running.is_some())?;
         let state = key.running.take()?;
         if outcome != Outcome::Failed {
-            (key.done, key.seen) = (state, state.is_some());
+            key.done = state;
+            key.seen = state.is_some();
         }
         test.finish(name, outcome);
         Some(name)

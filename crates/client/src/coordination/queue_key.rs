@@ -146,7 +146,9 @@ impl QueueKey {
         if claim.is_none() && delayed_until.is_none() {
             return;
         }
-        let (cleanup, claims, created) = (self.deletion(), self.lease.claims().clone(), self.created);
+        let cleanup = self.deletion();
+        let claims = self.lease.claims().clone();
+        let created = self.created;
         // This future doesn't keep the lease alive. The key disappears with the lease.
         let lease_lost = self.lease.lost();
         let delete = async move {

@@ -40,7 +40,8 @@ impl History {
     /// # }
     /// ```
     pub fn versions(&self, key: impl IntoBytes) -> Scan<Version> {
-        let (mut calls, key) = (Calls::new(&self.client), key.into_bytes());
+        let mut calls = Calls::new(&self.client);
+        let key = key.into_bytes();
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace().clone();
             let mut request = VersionsRequest { key: namespace.key(key)?, keys_only, ..VersionsRequest::default() };
@@ -96,7 +97,8 @@ impl History {
 
     /// Reads the keys of a range as they were at a moment, in key order.
     pub fn list(&self, range: KeyRange, at: impl Into<Moment>) -> Scan<Version> {
-        let (mut calls, mut at) = (Calls::new(&self.client), at.into());
+        let mut calls = Calls::new(&self.client);
+        let mut at = at.into();
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace().clone();
             for part in range.parts() {
@@ -121,14 +123,17 @@ impl History {
     /// than `from`. A key that was changed and then changed back is left out; [`watch`](Self::watch) reports every
     /// change.
     pub fn diff(&self, range: KeyRange, from: impl Into<Moment>, to: impl Into<Moment>) -> Scan<Difference> {
-        let (mut calls, mut from, mut to) = (Calls::new(&self.client), from.into(), to.into());
+        let mut calls = Calls::new(&self.client);
+        let mut from = from.into();
+        let mut to = to.into();
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace().clone();
             for part in range.parts() {
                 let (key, range_end) = namespace.to_wire(&part)?;
                 let mut request = DiffRequest { key, range_end, keys_only, ..DiffRequest::default() };
                 loop {
-                    (request.from, request.to) = (Some(from.to_wire()), Some(to.to_wire()));
+                    request.from = Some(from.to_wire());
+                    request.to = Some(to.to_wire());
                     let page = calls.page(&request).await?;
                     (from, to) = (Stamp::read(page.from)?.into(), Stamp::read(page.to)?.into());
                     output.send(read_each(page.differences, |item| Difference::read(item, &namespace))?).await?;

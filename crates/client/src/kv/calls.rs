@@ -155,7 +155,8 @@ impl Get {
     }
 
     async fn send(mut self) -> Result<Option<KeyValue>> {
-        let (namespace, core) = (self.client.namespace(), self.client.core());
+        let namespace = self.client.namespace();
+        let core = self.client.core();
         self.request.key = namespace.key(self.request.key)?;
         let minimum = core.newest_revision.get();
         loop {

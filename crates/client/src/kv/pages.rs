@@ -124,7 +124,8 @@ impl Pages {
     /// Returns the next request, or `None` at the end.
     fn next_request(&self) -> Option<PageRequest> {
         let options = RangeRequest { revision: self.point.revision.get(), ..self.options.request.clone() };
-        let (client, part) = (self.options.client.clone(), self.rest.front()?.clone());
+        let client = self.options.client.clone();
+        let part = self.rest.front()?.clone();
         Some(PageRequest { client, part, options, entries: self.next_entries() })
     }
 
@@ -136,7 +137,8 @@ impl Pages {
 
     /// Processes an answer and returns its page, or `None` if the request must be repeated.
     fn accept(&mut self, answered: PageAnswer) -> Option<Result<Vec<KeyValue>>> {
-        let (client, entries) = (&self.options.client, self.next_entries());
+        let client = &self.options.client;
+        let entries = self.next_entries();
         let answer = match self.point.check(client, answered) {
             // Some servers and proxies have a limit for the size of responses.
             Err(error) if error.kind() == ErrorKind::TooLarge && entries > 1 => {

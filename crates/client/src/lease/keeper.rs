@@ -84,7 +84,9 @@ impl Keeper {
     }
 
     fn renew(&self) -> Call {
-        let (core, id, timeouts) = (self.core.clone(), self.id, self.timeouts);
+        let core = self.core.clone();
+        let id = self.id;
+        let timeouts = self.timeouts;
         Box::pin(async move { core.renew(id, timeouts).await })
     }
 

@@ -60,7 +60,9 @@ impl<V: Pair> SharedCopy<V> {
             (store.revision(), store.len(), store.invalid_len())
         };
         self.state.send_modify(|state| {
-            (state.revision, state.len, state.invalid) = (revision, len, invalid);
+            state.revision = revision;
+            state.len = len;
+            state.invalid = invalid;
             change(state);
         });
     }

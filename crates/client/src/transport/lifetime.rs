@@ -106,7 +106,8 @@ mod tests {
     #[tokio::test]
     async fn closing_waits_for_leases_and_refuses_new_ones() {
         let lifetime = Lifetime::default();
-        let (first, second) = (lifetime.add_lease().unwrap(), lifetime.add_lease().unwrap());
+        let first = lifetime.add_lease().unwrap();
+        let second = lifetime.add_lease().unwrap();
         assert!(!lifetime.is_closing());
         lifetime.start_closing();
         lifetime.closing().await;

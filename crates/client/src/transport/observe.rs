@@ -169,7 +169,8 @@ impl Observer {
     pub(crate) fn warn_of_flaw(&self, endpoint: &Endpoint, version: &impl fmt::Display, flaw: &'static str) {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(%endpoint, %version, "the server's version has known watch bugs: {flaw}");
-            let (endpoint, version) = (endpoint.clone(), version.to_string());
+            let endpoint = endpoint.clone();
+            let version = version.to_string();
             self.emit(|| ClientEvent::FlawedServer { endpoint, version, flaw });
         }
     }

@@ -128,7 +128,8 @@ mod tests {
     async fn a_jwt_is_renewed_before_it_expires() {
         let issued = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000);
         let lifetime = Lifetime::of_jwt(&jwt(r#"{"username":"me","exp":1100}"#), issued);
-        let (start, after) = (Instant::now(), Duration::from_secs);
+        let start = Instant::now();
+        let after = Duration::from_secs;
         for (seconds, renewal) in
             [(0, Renewal::NotYet), (79, Renewal::NotYet), (80, Renewal::Soon), (100, Renewal::Now)]
         {
@@ -156,7 +157,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn simple_tokens_expire_when_they_are_not_used() {
-        let (lifetime, last_use) = (Lifetime::of_issued("abcdefghijklmnop.17"), Instant::now());
+        let lifetime = Lifetime::of_issued("abcdefghijklmnop.17");
+        let last_use = Instant::now();
         assert_eq!(lifetime.renewal(last_use + UNUSED_TTL / 2, last_use), Renewal::NotYet);
         assert_eq!(lifetime.renewal(last_use + UNUSED_TTL, last_use), Renewal::Now);
         assert_eq!(lifetime.renewal(last_use + UNUSED_TTL, last_use + UNUSED_TTL / 2), Renewal::NotYet);

@@ -76,7 +76,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # Cancel safety
     /// If the future is dropped, the write may or may not have been applied.
     pub async fn put(&self, key: impl IntoBytes, value: &T) -> Result<Revision> {
-        let (key, value) = (key.into_bytes(), self.encode(value)?);
+        let key = key.into_bytes();
+        let value = self.encode(value)?;
         // Only transactions are fenced.
         match (self.client.fences(), self.lease) {
             ([], None) => self.client.put(key, value).await,
@@ -117,7 +118,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # Cancel safety
     /// If the future is dropped, the write may or may not have been applied.
     pub async fn replace(&self, entry: &Entry<T>, value: &T) -> Result<Option<Revision>> {
-        let (pair, lease) = (&entry.pair, self.lease.or(entry.pair.lease()));
+        let pair = &entry.pair;
+        let lease = self.lease.or(entry.pair.lease());
         self.swap(pair.key().clone(), self.encode_over(value, pair)?, pair.mod_revision(), lease).await
     }
 
@@ -227,7 +229,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
     {
         let change = Mutex::new(change);
         let run = |transaction: Transaction| {
-            let (key, change) = (key.clone(), &change);
+            let key = key.clone();
+            let change = &change;
             async move {
                 let pair = transaction.stored(&key).await?;
                 let current = || pair.clone().map(|pair| self.decode(pair).map(Entry::into_value)).transpose();
@@ -304,7 +307,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
     pub async fn list(&self) -> Result<Snapshot<Entry<T>>> {
         let list = self.client.list(KeyRange::all()).await?;
         let revision = list.revision();
-        let (mut entries, mut invalid) = (Vec::with_capacity(list.pairs().len()), Vec::new());
+        let mut entries = Vec::with_capacity(list.pairs().len());
+        let mut invalid = Vec::new();
         for pair in list {
             match self.codec.decode(pair.value()) {
                 Ok(value) => entries.push(Arc::new(Entry { pair, value })),

@@ -229,7 +229,8 @@ fn elements(text: Text<'_>) -> Option<Vec<Text<'_>>> {
 
 /// Splits values that are separated by commas or colons.
 fn parts(text: &[u8]) -> Option<Vec<Text<'_>>> {
-    let (mut parts, mut rest) = (Vec::new(), text.trim_ascii());
+    let mut parts = Vec::new();
+    let mut rest = text.trim_ascii();
     while !rest.is_empty() {
         let mut values = serde_json::Deserializer::from_slice(rest).into_iter::<IgnoredAny>();
         values.next()?.ok()?;

@@ -194,7 +194,9 @@ impl WatchBuilder {
     /// [`Tls`](crate::ErrorKind::Tls) as soon as every endpoint has failed because of it.
     #[cfg(feature = "raw")]
     pub async fn with_responses(mut self) -> Result<Watch> {
-        (self.spec.responses, self.spec.fragment, self.spec.own_stream) = (true, false, true);
+        self.spec.responses = true;
+        self.spec.fragment = false;
+        self.spec.own_stream = true;
         let mut distrust = self.core.pool.distrust();
         let watch = self.add(self.spec_in_namespace()?)?;
         tokio::select! {

@@ -73,14 +73,17 @@ impl GroupDriver {
     pub(super) fn report_interruption(&mut self, core: &Core, reason: &Error, since: Instant) {
         if self.interrupted.is_none() && !self.group.is_empty() {
             self.interrupted = Some(since);
-            let (endpoint, watchers, reason) = (reason.endpoint().cloned(), self.group.len(), reason.clone());
+            let endpoint = reason.endpoint().cloned();
+            let watchers = self.group.len();
+            let reason = reason.clone();
             core.observer.emit(|| ClientEvent::WatchInterrupted { endpoint, watchers, reason });
         }
     }
 
     /// Reports the counters, and the end of an interruption.
     pub(super) fn report_changes(&mut self, core: &Core) {
-        let (now, reported) = (self.group.counters, std::mem::replace(&mut self.reported, self.group.counters));
+        let now = self.group.counters;
+        let reported = std::mem::replace(&mut self.reported, self.group.counters);
         let counted = [
             (Counter::Resumes, now.resumes - reported.resumes),
             (Counter::StaleEvents, now.stale_events - reported.stale_events),
@@ -98,7 +101,9 @@ impl GroupDriver {
         }
         let Some(connection) = self.stream.as_ref().and_then(|stream| stream.connection.as_ref()) else { return };
         if let Some(since) = self.interrupted.take_if(|_| self.group.is_serving() && !self.group.is_empty()) {
-            let (endpoint, watchers, gap) = (connection.endpoint.clone(), self.group.len(), since.elapsed());
+            let endpoint = connection.endpoint.clone();
+            let watchers = self.group.len();
+            let gap = since.elapsed();
             core.observer.emit(|| ClientEvent::WatchResumed { endpoint, watchers, gap });
         }
     }

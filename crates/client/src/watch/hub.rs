@@ -207,7 +207,8 @@ impl Hub {
         if !watcher.buffer.is_wanted() {
             return;
         }
-        let (distance, newest_token) = (watcher.distance, self.newest_token);
+        let distance = watcher.distance;
+        let newest_token = self.newest_token;
         let fits = |driver: &GroupDriver| {
             driver.group.len() < WATCHERS_PER_GROUP
                 && driver.distance == distance
@@ -237,7 +238,9 @@ impl Hub {
     /// the error doesn't say which one; splitting isolates it.
     fn split_group(&mut self, id: GroupId, now: Instant) {
         let Some(driver) = self.groups.get_mut(&id).filter(|driver| driver.group.len() > 1) else { return };
-        let (leaving, distance, interrupted) = (driver.group.split(), driver.distance, driver.interrupted);
+        let leaving = driver.group.split();
+        let distance = driver.distance;
+        let interrupted = driver.interrupted;
         let ids: Vec<_> = leaving.keys().copied().collect();
         let (group, driver) = self.new_group(distance);
         driver.interrupted = interrupted;
@@ -402,8 +405,10 @@ impl Hub {
         driver.epoch += 1;
         let epoch = driver.epoch;
         let (requests, queue) = mpsc::unbounded_channel();
-        let (core, reporter) = (self.core.clone(), self.reporter.clone());
-        let (avoid, refused) = (driver.avoid, driver.refused);
+        let core = self.core.clone();
+        let reporter = self.reporter.clone();
+        let avoid = driver.avoid;
+        let refused = driver.refused;
         let activity = Activity::default();
         let tracked = activity.clone();
         let backpressure = driver.group.backpressure().cloned();
@@ -425,7 +430,8 @@ impl Hub {
             bug!("the version is requested, but group {id} has no open stream");
             return;
         };
-        let (core, reporter) = (self.core.clone(), self.reporter.clone());
+        let core = self.core.clone();
+        let reporter = self.reporter.clone();
         self.tasks.spawn(async move {
             let version = fetch_version(&core, &connection).await;
             reporter.send((id, epoch, Report::Version(version))).await.ok();
@@ -433,7 +439,8 @@ impl Hub {
     }
 
     fn read(&mut self, id: GroupId, number: u64, key: Bytes) {
-        let (core, reporter) = (self.core.clone(), self.reporter.clone());
+        let core = self.core.clone();
+        let reporter = self.reporter.clone();
         self.tasks.spawn(async move {
             let found = read_store_revision(&core, key).await;
             reporter.send((id, 0, Report::Read { number, found })).await.ok();
@@ -449,7 +456,8 @@ impl Hub {
         refused: Option<u64>,
         pause: Duration,
     ) {
-        let (core, buffer) = (self.core.clone(), watcher.buffer.clone());
+        let core = self.core.clone();
+        let buffer = watcher.buffer.clone();
         // A denied permission may not be caused by the token, so the same token can be used to find out.
         let needs_another = watcher.refreshed && why.kind() == ErrorKind::Unauthenticated;
         let task = self.token_fetches.spawn(async move {

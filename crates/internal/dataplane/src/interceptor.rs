@@ -180,8 +180,10 @@ impl Gate {
     }
 
     fn interruption(&self, patience: Patience, survives_dispute: bool) -> Interruption {
-        let (leader, refused) = (self.leader.clone(), self.leader.clone().refused());
-        let (damaged, disputed) = (self.local.integrity.damaged(), self.local.integrity.disputed());
+        let leader = self.leader.clone();
+        let refused = self.leader.clone().refused();
+        let damaged = self.local.integrity.damaged();
+        let disputed = self.local.integrity.disputed();
         let lost = async move {
             match patience {
                 Patience::Unlimited => leader.halted().await,
@@ -215,7 +217,7 @@ fn is_served_in_dispute(path: &str) -> bool {
     SERVED.iter().any(|served| path.starts_with(served))
 }
 
-/// Returns whether a learner serves the method at `path`. `is_allowed` is the setting `--stentor-learner-serves`.
+/// Returns whether a learner serves the method at `path`. `is_allowed` is the setting `--learner-serves`.
 fn learner_serves(path: &str, is_allowed: bool) -> bool {
     match methods::find(path).map(|method| method.learner) {
         Some(Learner::Serves) => true,

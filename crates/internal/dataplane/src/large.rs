@@ -55,7 +55,7 @@ impl From<Refusal> for Status {
 /// Returns the error for a transaction that reads more than `limit` bytes.
 pub(super) fn reads_too_much(limit: u64) -> Status {
     Status::resource_exhausted(format!(
-        "stentor: the transaction reads more than {limit} bytes (--stentor-max-answer-bytes): read less data, or read \
+        "stentor: the transaction reads more than {limit} bytes (--max-answer-bytes): read less data, or read \
          it outside the transaction"
     ))
 }

@@ -52,7 +52,8 @@ impl KvService {
         }
         // The view is released while waiting. The one taken later can only be newer.
         drop(view);
-        let (store, request) = (self.local.store.clone(), request.clone());
+        let store = self.local.store.clone();
+        let request = request.clone();
         let read = move |limits: ReadLimits<'_>| {
             let view = store.view();
             view.authorize(&caller, &auth::Request::Range(&request))?;

@@ -69,14 +69,16 @@ impl Chunks {
         mut request: RangeRequest,
         view: View,
     ) -> Result<Chunks, Status> {
-        let (current, counted) = (view.revision(), RangeRequest { count_only: true, ..request.clone() });
+        let current = view.revision();
+        let counted = RangeRequest { count_only: true, ..request.clone() };
         // This also checks whether the revision can be read. At an old one, it may have to visit every key.
         let count = reads.admission().run(SMALL_BYTES, move |_: &_| view.range(&counted)).await?;
         let count = count.map_err(store_status)?.count;
         if request.revision <= 0 {
             request.revision = current.get();
         }
-        (request.sort_order, request.sort_target) = (0, 0);
+        request.sort_order = 0;
+        request.sort_target = 0;
         let limit = Some(request.limit).filter(|n| *n > 0 && !request.count_only);
         Ok(Chunks { local, reads, rest: request, limit, count, current, keys: FIRST_KEYS })
     }
@@ -125,7 +127,8 @@ impl Chunks {
             error => store_status(error),
         };
         let read_within = |bytes: u64| {
-            let (store, request) = (self.local.store.clone(), request.clone());
+            let store = self.local.store.clone();
+            let request = request.clone();
             // A new view is used for each chunk, since a slow client must not delay compaction.
             let read = move |_: &_| read_pairs(&store.view(), &request, usize::try_from(bytes).unwrap_or(usize::MAX));
             self.reads.admission().run(bytes, read)
@@ -182,7 +185,8 @@ fn read_pairs(view: &View, request: &RangeRequest, max_bytes: usize) -> Result<E
     }
     let result = view.range(request)?;
     let last_key = result.kvs.last().map(|pair| pair.key.clone());
-    let (keys, more) = (result.kvs.len(), result.more);
+    let keys = result.kvs.len();
+    let more = result.more;
     let bytes = RangeResponse { kvs: result.kvs, ..RangeResponse::default() }.encode_to_vec().into();
     Ok(EncodedPairs { bytes, keys, last_key, more })
 }

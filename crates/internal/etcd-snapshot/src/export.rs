@@ -92,7 +92,8 @@ fn fill_tables<F: Write + Seek>(writer: &mut Writer<F>, rows: TableRows) -> io::
     let leases = rows.leases.iter().map(|lease| (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec()));
     fill(writer, LEASE, leases.collect())?;
     let auth = rows.auth.unwrap_or_default();
-    let (enabled, revision) = (vec![u8::from(auth.enabled)], auth.revision.max(1).to_be_bytes().to_vec());
+    let enabled = vec![u8::from(auth.enabled)];
+    let revision = auth.revision.max(1).to_be_bytes().to_vec();
     fill(writer, AUTH, vec![(AUTH_ENABLED.to_vec(), enabled), (AUTH_REVISION.to_vec(), revision)])?;
     let users = rows.users.into_iter().filter_map(|user| user.user);
     fill(writer, AUTH_USERS, users.map(|user| (user.name.to_vec(), user.encode_to_vec())).collect())?;

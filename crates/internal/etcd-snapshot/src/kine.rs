@@ -41,7 +41,8 @@ impl KineKeys {
     /// # Errors
     /// Writing failed, or a pair can't be from this revision.
     pub fn write<W: Write>(self, revision: i64, out: W) -> io::Result<W> {
-        let (mut records, mut ttls) = (Vec::new(), BTreeSet::new());
+        let mut records = Vec::new();
+        let mut ttls = BTreeSet::new();
         for pair in self.pairs.into_values().filter(|pair| pair.key != COMPACTION_KEY) {
             let is_valid = (1..=revision).contains(&pair.mod_revision) && !pair.key.is_empty() && pair.lease >= 0;
             let at = Revision::new(pair.mod_revision).filter(|_| is_valid).ok_or_else(|| {

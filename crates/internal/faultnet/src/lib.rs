@@ -177,7 +177,8 @@ impl Admission {
     /// Forwards data in both directions, until one side closes the connection or it is cut.
     pub fn carry(mut self, client: Box<dyn Stream>, server: Box<dyn Stream>) -> impl Future<Output = ()> + Send {
         self.link.accepted.fetch_add(1, Relaxed);
-        let ((from_client, to_client), (from_server, to_server)) = (tokio::io::split(client), tokio::io::split(server));
+        let (from_client, to_client) = tokio::io::split(client);
+        let (from_server, to_server) = tokio::io::split(server);
         async move {
             let Admission { link, cuts } = &mut self;
             tokio::select! {

@@ -41,7 +41,9 @@ impl Answers {
         let response = grpc.call(request).await;
         // A call without answers may have its status in the headers.
         let has_ended = checked(response.headers())?;
-        let (frame, received, charge) = (Bytes::new(), BytesMut::new(), account.for_response());
+        let frame = Bytes::new();
+        let received = BytesMut::new();
+        let charge = account.for_response();
         Ok(Answers { body: response.into_body(), frame, received, left: 0, has_ended, account, charge })
     }
 

@@ -104,7 +104,8 @@ impl Gateway {
         Box::pin(async_stream::try_stream! {
             let account = answers.account().clone();
             while let Some(length) = answers.begin().await? {
-                let (mut json, mut charge) = (buffer(length), account.for_response());
+                let mut json = buffer(length);
+                let mut charge = account.for_response();
                 json.extend_from_slice(br#"{"result":"#);
                 let mut writer = PieceWriter::new( message, length, Style::Compact, &mut json);
                 let mut is_whole = splitting == Splitting::Reluctantly;

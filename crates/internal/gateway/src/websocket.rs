@@ -94,8 +94,8 @@ pub(crate) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mu
                 // Bounds the answers to the pings of a client that reads nothing.
                 .max_write_buffer_size(FRAME_BYTES * 4);
             let (reader, writer) = tokio::io::split(TokioIo::new(connection));
-            let (unfinished, charge) =
-                (Arc::<AtomicUsize>::default(), call::account(&request.extensions).for_request());
+            let unfinished = Arc::<AtomicUsize>::default();
+            let charge = call::account(&request.extensions).for_request();
             let connection = tokio::io::join(Metered { reader, unfinished: unfinished.clone(), charge }, writer);
             let mut socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
             let metered = (&mut socket).inspect(|message| match message {

@@ -97,7 +97,7 @@ pub enum Audit {
 pub enum Learner {
     /// A learner serves the method.
     Serves,
-    /// A learner serves the method only with `--stentor-learner-serves`.
+    /// A learner serves the method only with `--learner-serves`.
     IfAllowed,
     /// A learner refuses the method.
     Refuses,

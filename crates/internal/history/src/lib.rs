@@ -9,7 +9,7 @@
 //! ```
 //! use stentor_history::Timeline;
 //! use stentor_mvcc::{Responses, Store, engine::memory};
-//! use stentor_proto::KeyRange;
+//! use stentor_proto::KeyInterval;
 //! use stentor_proto::etcdserverpb::PutRequest;
 //!
 //! let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
@@ -22,7 +22,7 @@
 //! let view = store.view();
 //! let timeline = Timeline::new(&view);
 //! let before = timeline.revision_at(5_000, &[])?.revision;
-//! let page = timeline.range(&KeyRange::prefix("/app/"), before, 100)?;
+//! let page = timeline.range(&KeyInterval::prefix("/app/"), before, 100)?;
 //! assert_eq!(page.items[0].pair()?.value, "good");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

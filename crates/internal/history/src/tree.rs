@@ -1,7 +1,7 @@
 //! Keys as a tree, with `/` as the separator.
 
 use bytes::Bytes;
-use stentor_proto::{KeyRange, RangeEnd};
+use stentor_proto::{KeyInterval, RangeEnd};
 
 const SEPARATOR: u8 = b'/';
 
@@ -23,9 +23,9 @@ impl<'a> Child<'a> {
     }
 
     /// Returns the keys that the child contains.
-    pub(crate) fn range(self) -> KeyRange {
+    pub(crate) fn range(self) -> KeyInterval {
         let name = Bytes::copy_from_slice(self.name);
-        if self.is_prefix { KeyRange::prefix(name) } else { KeyRange::key(name) }
+        if self.is_prefix { KeyInterval::prefix(name) } else { KeyInterval::key(name) }
     }
 
     /// Returns the lowest key after all of its keys.
@@ -38,11 +38,11 @@ impl<'a> Child<'a> {
 }
 
 /// Returns the keys with a prefix, from `start` on.
-pub(crate) fn keys_from(prefix: &[u8], start: &[u8]) -> KeyRange {
-    let all = KeyRange::prefix(Bytes::copy_from_slice(prefix));
+pub(crate) fn keys_from(prefix: &[u8], start: &[u8]) -> KeyInterval {
+    let all = KeyInterval::prefix(Bytes::copy_from_slice(prefix));
     let start = Bytes::copy_from_slice(start.max(all.start()));
     match all.end() {
-        RangeEnd::Before(end) => KeyRange::interval(start, end.clone()),
-        RangeEnd::Unbounded | RangeEnd::Single => KeyRange::from_key(start),
+        RangeEnd::Before(end) => KeyInterval::interval(start, end.clone()),
+        RangeEnd::Unbounded | RangeEnd::Single => KeyInterval::from_key(start),
     }
 }

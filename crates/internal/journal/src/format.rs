@@ -124,7 +124,8 @@ impl Content {
 
     /// Decodes a row that has passed [`digest_of`].
     pub(crate) fn of(row: &Row) -> Result<Content, Fault> {
-        let (position, end) = (row.place.position, row.data.len().saturating_sub(CRC_BYTES));
+        let position = row.place.position;
+        let end = row.data.len().saturating_sub(CRC_BYTES);
         match row.data.first() {
             Some(&VERSION) if end >= HEADER_BYTES => {
                 Content::decode(row.data.slice(HEADER_BYTES..end)).map_err(|_| Fault::DamagedRow { position })
@@ -150,7 +151,8 @@ impl Batch {
 /// Returns the digest of the data of a row, or `None` if it is damaged.
 pub(crate) fn digest_of(data: &[u8]) -> Option<u64> {
     let (framed, crc) = data.split_last_chunk::<CRC_BYTES>()?;
-    let (crc, nonce) = (u32::from_be_bytes(*crc), framed.get(1..)?.first_chunk()?);
+    let crc = u32::from_be_bytes(*crc);
+    let nonce = framed.get(1..)?.first_chunk()?;
     (crc32c::crc32c(framed) == crc).then(|| digest(u64::from_be_bytes(*nonce), crc))
 }
 

@@ -48,7 +48,9 @@ impl From<serde_json::Error> for JsonError {
         if error.is_eof() {
             return JsonError::Incomplete;
         }
-        let (line, column, text) = (error.line(), error.column(), error.to_string());
+        let line = error.line();
+        let column = error.column();
+        let text = error.to_string();
         let message = text.strip_suffix(&format!(" at line {line} column {column}")).unwrap_or(&text).to_owned();
         JsonError::Invalid { line, column, message }
     }
@@ -106,7 +108,8 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
-        let (mut seen, mut oneofs) = (0u64, 0u64);
+        let mut seen = 0u64;
+        let mut oneofs = 0u64;
         while let Some(name) = object.next_key_seed(Name(self.message))? {
             let Some((index, field)) = name else {
                 object.next_value::<IgnoredAny>()?;

@@ -65,7 +65,8 @@ pub(crate) async fn answer(node: &Node, request: Option<Request>) -> Result<Peer
 }
 
 pub(crate) fn members(node: &Node) -> MembersResponse {
-    let (view, identity) = (node.view(), node.identity());
+    let view = node.view();
+    let identity = node.identity();
     MembersResponse {
         cluster_id: identity.cluster_id,
         members: view.members().iter().cloned().collect(),

@@ -42,7 +42,8 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(crate) fn new(system_unix_ms: Arc<dyn Fn() -> u64 + Send + Sync>) -> Clock {
-        let (origin, is_doubtful) = (AtomicI64::new(UNSET), AtomicBool::new(true));
+        let origin = AtomicI64::new(UNSET);
+        let is_doubtful = AtomicBool::new(true);
         Clock { system_unix_ms, started: Instant::now(), origin, is_doubtful, was_set: CancellationToken::new() }
     }
 

@@ -120,7 +120,8 @@ impl Dialer {
             let mut stream = (self.0)(Target::of(url)).await?;
             stream.write_all(b"GET /raft/probing HTTP/1.0\r\n\r\n").await?;
             stream.flush().await?;
-            let (mut stream, mut answer) = (stream.take(1024), Vec::new());
+            let mut stream = stream.take(1024);
+            let mut answer = Vec::new();
             // etcd may take seconds to close the connection.
             while stream.read_buf(&mut answer).await? > 0 {
                 if String::from_utf8_lossy(&answer).contains(r#"{"OK":true,"Now":"#) {
@@ -166,7 +167,8 @@ async fn first_to_answer<T, F>(addresses: Vec<SocketAddr>, connect: impl Fn(Sock
 where
     F: Future<Output = io::Result<T>>,
 {
-    let (mut waiting, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+    let mut waiting = addresses.into_iter();
+    let mut attempts = FuturesUnordered::new();
     let mut error = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
     loop {
         attempts.extend(waiting.next().map(&connect));

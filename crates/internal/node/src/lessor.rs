@@ -111,7 +111,8 @@ impl Deadlines {
             // Its revocation may be in the log already, so a renewal would promise time that the lease doesn't get.
             Some(_) if self.is_expired(id, now) => Renewal::Expired,
             Some(lease) => {
-                let (ttl_seconds, stored) = (lease.ttl_seconds, lease.stored);
+                let ttl_seconds = lease.ttl_seconds;
+                let stored = lease.stored;
                 self.set(id, ttl_seconds, stored, now + seconds(ttl_seconds));
                 Renewal::Renewed(ttl_seconds)
             }
@@ -472,7 +473,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_new_term_resets_all_deadlines() {
-        let (store, grace) = (store_with(&[10, 20]), seconds(1));
+        let store = store_with(&[10, 20]);
+        let grace = seconds(1);
         let lessor = Lessor::new(metrics().1);
         lessor.promote(2, || store.view(), grace);
         tokio::time::advance(seconds(12)).await;

@@ -285,7 +285,7 @@ fn server(registry: &mut Registry) -> ServerMetrics {
         quota_bytes_left: registry.add("stentor_quota_bytes_left", "Bytes left until the space quota is reached"),
         answer_bytes_in_flight: registry.add(
             "stentor_answer_bytes_in_flight",
-            "Bytes of memory used by large responses in progress, limited by --stentor-max-answer-bytes",
+            "Bytes of memory used by large responses in progress, limited by --max-answer-bytes",
         ),
         disk_unwritable: registry.add(
             "stentor_disk_unwritable",

@@ -25,7 +25,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// Scrubs the store after the start and then periodically, until it is damaged or the member stops.
 pub(crate) async fn run(local: Arc<Local>, stop: CancellationToken) {
-    let (mut scrub, mut pause, mut begun) = (Scrub::default(), STEP_PAUSE, Instant::now());
+    let mut scrub = Scrub::default();
+    let mut pause = STEP_PAUSE;
+    let mut begun = Instant::now();
     while stop.run_until_cancelled(sleep(pause)).await.is_some() {
         let engine = local.store.engine();
         let step = move || -> (Result<bool, Error>, Scrub) { (scrub.step(&*engine, STEP_BYTES), scrub) };

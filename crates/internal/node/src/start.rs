@@ -428,7 +428,8 @@ fn open(
 ) -> Result<(Arc<Store>, Log, Identity), StartError> {
     let mut log_options = log::Options { keeps_purged: settings.keeps_log, ..log::Options::default() };
     if settings.is_in_memory {
-        (log_options.segment_bytes, log_options.cached_bytes) = (1 << 20, 1 << 20);
+        log_options.segment_bytes = 1 << 20;
+        log_options.cached_bytes = 1 << 20;
     }
     let log = Log::open(storage.log.clone(), log_options)?;
     let store = match (joined.and_then(|joined| joined.kept_log), &log) {
@@ -460,7 +461,8 @@ pub(crate) fn open_store(
 ) -> Result<Arc<Store>, StartError> {
     // The log makes acknowledged writes durable, so the store needn't sync.
     let durability = engine::Durability::Buffered;
-    let (max_txn_ops, cache_bytes) = (settings.max_txn_ops, settings.cache_bytes);
+    let max_txn_ops = settings.max_txn_ops;
+    let cache_bytes = settings.cache_bytes;
     let stop = environment.stop_opening.clone();
     let is_stopping = Arc::new(move || stop.is_cancelled());
     let options = Options { durability, max_txn_ops, cache_bytes, is_stopping, ..Options::default() };
@@ -493,7 +495,8 @@ fn choose(storage: &Storage, log: Option<&Log>) -> Result<Arc<dyn Engine>, Start
 /// # Errors
 /// Returns [`StartError::Damaged`], or an error of the store.
 pub fn diagnose(store: &Store, log: Option<&Log>, settings: &Settings) -> Result<(), StartError> {
-    let (identity, view) = (store.identity()?, store.view());
+    let identity = store.identity()?;
+    let view = store.view();
     let applied = view.applied();
     let is_unused = |log: &Log| (log.start(), log.last(), log.hard_state().term) == (applied, applied, 0);
     let damage = match (identity.map(|identity| identity.log_id), log) {

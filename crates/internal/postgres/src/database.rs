@@ -81,7 +81,8 @@ impl Postgres {
     /// Lists all clusters of the database, in the order of their names. Has no time limit, and is cancel safe.
     pub fn clusters(&self) -> Call<'_, Vec<ClusterInfo>> {
         let cluster = |row: &Row| {
-            let (rows, bytes) = (number(row, "count")?, number(row, "bytes")?);
+            let rows = number(row, "count")?;
+            let bytes = number(row, "bytes")?;
             Ok(ClusterInfo { name: get(row, "cluster")?, is_lost: get(row, "is_lost")?, rows, bytes })
         };
         Box::pin(async move {
@@ -210,7 +211,8 @@ impl Postgres {
         };
         let head = &reply.head;
         if reply.has_appended && append.is_some_and(|append| append.wakes_others) {
-            let (channel, position) = (&self.connector.hints.channel, head.end.position.to_string());
+            let channel = &self.connector.hints.channel;
+            let position = head.end.position.to_string();
             connection.post(statements::NOTIFY, &[Value::Text(channel), Value::Text(&position)]);
         }
         // The commit has confirmed the rows up to its head. Read them afterwards, while no lock is held.
@@ -310,7 +312,8 @@ impl Database for Postgres {
 
     fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool> {
         Box::pin(async move {
-            let (digest, data) = (count(batch.digest % Place::MODULUS), Value::Bytes(&batch.data));
+            let digest = count(batch.digest % Place::MODULUS);
+            let data = Value::Bytes(&batch.data);
             let values = [Value::Bytes(&old), Value::Bytes(&new), digest, data];
             self.change(statements::REOPEN, &values).await
         })

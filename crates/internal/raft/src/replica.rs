@@ -78,7 +78,8 @@ impl Replica {
         options: Options,
         mut random: Box<dyn FnMut() -> u64 + Send>,
     ) -> Result<Replica, ReplicaError> {
-        let (start, last) = (log.start(), log.last());
+        let start = log.start();
+        let last = log.last();
         let lacks_store = options.applied.index == 0 && start.index > 0;
         let applied = if lacks_store { start } else { options.applied };
         if applied.index < start.index || applied.index > last.index {

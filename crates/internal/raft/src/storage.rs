@@ -23,7 +23,8 @@ impl raft::Storage for Storage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let kept = self.log.hard_state();
         let mut state = eraftpb::HardState::default();
-        (state.term, state.vote) = (kept.term.max(self.log.last().term), kept.vote);
+        state.term = kept.term.max(self.log.last().term);
+        state.vote = kept.vote;
         // Applied entries were committed, although their commit index may not be persisted.
         state.commit = kept.commit.max(self.applied.index);
         Ok(RaftState::new(state, self.membership.to_raft()))

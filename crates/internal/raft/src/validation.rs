@@ -253,7 +253,8 @@ fn validate_position(index: u64, term: u64, last_term: u64) -> Result<(), Invali
 }
 
 fn validate_entries(message: &Message) -> Result<(), InvalidMessage> {
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in message.get_entries() {
         index += 1;
         let is_next = entry.index == index && index <= MAX_NUMBER;
@@ -327,7 +328,9 @@ mod tests {
     fn from_2(kind: MessageType, term: u64) -> Message {
         let mut message = Message::default();
         message.set_msg_type(kind);
-        (message.from, message.to, message.term) = (2, 1, term);
+        message.from = 2;
+        message.to = 1;
+        message.term = term;
         message
     }
 

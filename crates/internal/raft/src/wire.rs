@@ -137,17 +137,28 @@ mod tests {
     /// Creates a message with a different value in every field.
     fn message() -> eraftpb::Message {
         let mut normal = eraftpb::Entry::default();
-        (normal.term, normal.index) = (3, 7);
-        (normal.data, normal.context) = ("data".into(), "beside".into());
+        normal.term = 3;
+        normal.index = 7;
+        normal.data = "data".into();
+        normal.context = "beside".into();
         let mut change = eraftpb::Entry::default();
-        (change.term, change.index) = (3, 8);
+        change.term = 3;
+        change.index = 8;
         change.set_entry_type(EntryType::EntryConfChange);
         change.data = Change::AddLearner(9).encode("who".into()).unwrap();
         let mut message = eraftpb::Message::default();
         message.set_msg_type(MessageType::MsgAppend);
-        (message.to, message.from, message.term, message.log_term, message.index) = (1, 2, 3, 4, 5);
-        (message.commit, message.commit_term, message.request_snapshot) = (6, 7, 8);
-        (message.reject, message.reject_hint, message.priority) = (true, 9, -10);
+        message.to = 1;
+        message.from = 2;
+        message.term = 3;
+        message.log_term = 4;
+        message.index = 5;
+        message.commit = 6;
+        message.commit_term = 7;
+        message.request_snapshot = 8;
+        message.reject = true;
+        message.reject_hint = 9;
+        message.priority = -10;
         message.context = "context".into();
         message.set_entries(vec![normal, change].into());
         message

@@ -65,7 +65,8 @@ pub(crate) async fn poll(relay: &Relay) -> Infallible {
 /// Asks the source, and records the result. Returns `None` if it doesn't answer.
 fn check(relay: &Relay) -> BoxFuture<'_, Option<()>> {
     Box::pin(async move {
-        let (asked_at, was_fenced) = (Instant::now(), relay.status().borrow().is_fenced);
+        let asked_at = Instant::now();
+        let was_fenced = relay.status().borrow().is_fenced;
         let is_fenced = is_fenced(relay, was_fenced).await?;
         relay.set_fenced(is_fenced);
         *relay.alarms.checked_at.lock() = Some(asked_at);
@@ -82,7 +83,8 @@ fn check(relay: &Relay) -> BoxFuture<'_, Option<()>> {
 }
 
 async fn is_fenced(relay: &Relay, was_fenced: bool) -> Option<bool> {
-    let (client, node) = (relay.source().client(), relay.node());
+    let client = relay.source().client();
+    let node = relay.node();
     let is_refusal = |kind| matches!(kind, ErrorKind::PermissionDenied | ErrorKind::Unauthenticated);
     // etcd writes a log entry to list alarms, but not for its status. That may be outdated, however.
     let is_in_status = match client.pooled_read(StatusRequest {}).await {

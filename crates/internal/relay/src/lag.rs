@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn the_lag_is_the_age_of_the_oldest_missing_revision() {
-        let (mut tracker, start) = (LagTracker::default(), Instant::now());
+        let mut tracker = LagTracker::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let revision = |number| Revision::new(number as i64).unwrap();
         for n in 2..=100_000 {
@@ -99,7 +100,8 @@ mod tests {
 
     #[test]
     fn the_lag_of_a_silent_source_counts_from_its_last_answer() {
-        let (mut tracker, start) = (LagTracker::default(), Instant::now());
+        let mut tracker = LagTracker::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         tracker.source_answered(start);
         assert_eq!(tracker.lag(Revision::FIRST, at(2)), Lag::default());

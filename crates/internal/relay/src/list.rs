@@ -16,7 +16,7 @@ use stentor_mvcc::ProgressLog;
 use stentor_node::Halt;
 use stentor_proto::mvccpb::{self, Event, event::EventType};
 use stentor_proto::storagepb::Relayed;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_state::View;
 use tokio::time::{Instant, timeout};
 
@@ -115,7 +115,9 @@ impl<'a> List<'a> {
 
     async fn read_pages(&mut self, copied: Option<&View>) -> Result<(), AttemptError> {
         let source = self.relay.source();
-        let (client, mut last, mut progress) = (source.client(), Bytes::new(), None);
+        let client = source.client();
+        let mut last = Bytes::new();
+        let mut progress = None;
         let mut pages = client.list(source.keys()).at(self.revision).pages();
         while let Some(page) = pages.next().await {
             match page {
@@ -135,8 +137,8 @@ impl<'a> List<'a> {
                     if events.len() < page.len() {
                         // Otherwise a few pairs would keep their whole page in memory.
                         for pair in events.iter_mut().filter_map(|event| event.kv.as_mut()) {
-                            (pair.key, pair.value) =
-                                (Bytes::copy_from_slice(&pair.key), Bytes::copy_from_slice(&pair.value));
+                            pair.key = Bytes::copy_from_slice(&pair.key);
+                            pair.value = Bytes::copy_from_slice(&pair.value);
                         }
                     }
                     if let Some(view) = copied {
@@ -168,13 +170,14 @@ impl<'a> List<'a> {
                 return Err(CopyError::Incomplete);
             }
         }
-        let rest = KeyRange::from_key([after, &[0]].concat());
+        let rest = KeyInterval::from_key([after, &[0]].concat());
         let copied = view.index().range(&rest, view.revision()).map(|(key, _)| key);
         let covered = copied.take_while(|key| is_last || page.last().is_some_and(|last| *key <= &last.key()[..]));
         let deleted = covered.filter(|key| page.binary_search_by(|pair| pair.key()[..].cmp(key)).is_err());
         // No watcher sees these events: the history of the copy begins after this revision.
         let deletion = |key| {
-            let (key, mod_revision) = (Bytes::copy_from_slice(key), self.revision.get());
+            let key = Bytes::copy_from_slice(key);
+            let mod_revision = self.revision.get();
             let pair = mvccpb::KeyValue { key, mod_revision, ..Default::default() };
             Event { r#type: EventType::Delete.into(), kv: Some(pair), prev_kv: None }
         };
@@ -184,7 +187,8 @@ impl<'a> List<'a> {
     /// Moves the changes that have arrived into the spool. Waits up to `patience` for the first one.
     async fn collect(&mut self, mut patience: Option<Duration>) -> Result<(), AttemptError> {
         let Some(watch) = &mut self.watch else { return Ok(()) };
-        let (prefix, mut changes) = (self.relay.source().prefix(), Changes::default());
+        let prefix = self.relay.source().prefix();
+        let mut changes = Changes::default();
         if !prefix.is_empty() && self.progress_requested.elapsed() >= REPEAT_INTERVAL {
             watch.control().request_progress();
             self.progress_requested = Instant::now();
@@ -243,7 +247,9 @@ pub(crate) fn revision_of(event: &Event) -> i64 {
 pub(crate) fn batches(events: impl Iterator<Item = Event>, bytes: usize) -> impl Iterator<Item = Vec<Event>> {
     let mut rest = events.peekable();
     std::iter::from_fn(move || {
-        let (mut batch, mut taken, mut last) = (Vec::new(), 0, 0);
+        let mut batch = Vec::new();
+        let mut taken = 0;
+        let mut last = 0;
         while let Some(event) = rest.next_if(|event| taken < bytes || revision_of(event) == last) {
             last = revision_of(&event);
             taken += event.encoded_len();

@@ -2,7 +2,7 @@
 
 use stentor_client::{EventKind, KeyValue, Prev, WatchEvent};
 use stentor_proto::mvccpb::event::EventType;
-use stentor_proto::{KeyRange, RangeEnd, mvccpb};
+use stentor_proto::{KeyInterval, RangeEnd, mvccpb};
 
 pub(crate) fn to_wire(pair: &KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
@@ -15,7 +15,7 @@ pub(crate) fn to_wire(pair: &KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-pub(crate) fn to_client_range(range: &KeyRange) -> stentor_client::KeyRange {
+pub(crate) fn to_client_range(range: &KeyInterval) -> stentor_client::KeyRange {
     let start = range.start().clone();
     match range.end() {
         RangeEnd::Single => stentor_client::KeyRange::key(start),

@@ -140,7 +140,8 @@ async fn copy_as_leader(relay: &Relay, cause: &mut Option<CopyError>) -> CopyErr
 /// of the members that don't copy.
 async fn poll_source(relay: &Relay) -> Infallible {
     let node = relay.node();
-    let (mut needed, mut failing_since) = (None, None);
+    let mut needed = None;
+    let mut failing_since = None;
     loop {
         sleep(INTERVAL).await;
         let asked_at = Instant::now();
@@ -172,10 +173,12 @@ async fn report_lag(relay: &Relay) -> Infallible {
     let mut is_behind = false;
     loop {
         sleep(INTERVAL).await;
-        let (lag, status) = (relay.lag(), *relay.status().borrow());
+        let lag = relay.lag();
+        let status = *relay.status().borrow();
         relay.metrics.set_lag(lag);
         relay.update_connection();
-        let (lag_revisions, lag_ms) = (lag.revisions, lag.time.as_millis() as u64);
+        let lag_revisions = lag.revisions;
+        let lag_ms = lag.time.as_millis() as u64;
         if !is_behind && status.is_ready && lag.time >= MAX_LAG {
             warn!(lag_revisions, lag_ms, connected = status.is_connected, "falling behind the source");
             is_behind = true;

@@ -39,7 +39,8 @@ impl RelayService {
 #[tonic::async_trait]
 impl relay_server::Relay for RelayService {
     async fn relay_status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let (promotion, revision) = (self.promotion.state(), self.local.view().revision());
+        let promotion = self.promotion.state();
+        let revision = self.local.view().revision();
         let own = StatusResponse {
             header: Some(self.local.header(revision)),
             watchers: self.hub.gauges().watchers(),
@@ -52,7 +53,8 @@ impl relay_server::Relay for RelayService {
             return Ok(Response::new(StatusResponse { state, source_revision: promotion.revision, ..own }));
         }
         let relay = request.extensions().get().map(Requests::relay).ok_or_else(not_a_relay)?;
-        let (status, lag) = (*relay.status().borrow(), relay.lag());
+        let status = *relay.status().borrow();
+        let lag = relay.lag();
         Ok(Response::new(StatusResponse {
             state: relay.state().into(),
             source: relay.source().client().endpoints().iter().map(ToString::to_string).collect(),

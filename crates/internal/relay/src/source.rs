@@ -67,8 +67,8 @@ impl Source {
     }
 
     /// Returns whether all keys of a range are copied.
-    pub(crate) fn is_copied(&self, range: &stentor_proto::KeyRange) -> bool {
-        let ends_inside = || match (range.end(), stentor_proto::KeyRange::prefix(self.prefix.clone()).end()) {
+    pub(crate) fn is_copied(&self, range: &stentor_proto::KeyInterval) -> bool {
+        let ends_inside = || match (range.end(), stentor_proto::KeyInterval::prefix(self.prefix.clone()).end()) {
             (RangeEnd::Single, _) | (_, RangeEnd::Unbounded) => true,
             (RangeEnd::Before(end), RangeEnd::Before(limit)) => end <= limit,
             _ => false,

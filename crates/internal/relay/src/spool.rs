@@ -77,7 +77,8 @@ impl Spool {
 
     /// Takes the oldest revisions completely, until they have `bytes` or none is left.
     pub(crate) async fn take(&mut self, bytes: usize) -> io::Result<Vec<Event>> {
-        let (mut events, mut taken) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut taken = 0;
         loop {
             let oldest = self.held.first_key_value().map(|(&(revision, _), _)| revision);
             let due = self.chunks.first_entry().filter(|chunk| oldest.is_none_or(|oldest| chunk.key().0 <= oldest));
@@ -102,7 +103,9 @@ impl Spool {
     }
 
     async fn write_run(&mut self, directory: PathBuf) -> io::Result<()> {
-        let (file, mut end, events) = (self.file.clone(), self.file_bytes, std::mem::take(&mut self.held));
+        let file = self.file.clone();
+        let mut end = self.file_bytes;
+        let events = std::mem::take(&mut self.held);
         let chunk_bytes = self.run_bytes / CHUNKS_PER_RUN;
         let write = move || {
             let file = file.map_or_else(|| tempfile::tempfile_in(directory).map(Arc::new), Ok)?;
@@ -117,7 +120,9 @@ impl Spool {
             Ok::<_, io::Error>((file, end, chunks))
         };
         let (file, end, chunks) = self.workers.blocking(write).await.map_err(io::Error::other)??;
-        (self.file, self.file_bytes, self.pushed_bytes) = (Some(file), end, 0);
+        self.file = Some(file);
+        self.file_bytes = end;
+        self.pushed_bytes = 0;
         self.chunks.extend(chunks);
         Ok(())
     }
@@ -158,10 +163,12 @@ mod tests {
 
     #[tokio::test]
     async fn events_come_back_in_complete_revisions_from_bounded_memory() {
-        let (directory, random) = (tempfile::tempdir().unwrap(), &mut StdRng::seed_from_u64(1));
+        let directory = tempfile::tempdir().unwrap();
+        let random = &mut StdRng::seed_from_u64(1);
         let mut spool = spool(&directory);
         let revisions: Vec<_> = (1..=4_000).map(|revision| changes(revision, random.random_range(1..6))).collect();
-        let (mut listed, mut later) = (revisions[..2_000].to_vec(), revisions[2_000..].chunks(40));
+        let mut listed = revisions[..2_000].to_vec();
+        let mut later = revisions[2_000..].chunks(40);
         listed.shuffle(random);
         for events in listed {
             spool.push(events).await.unwrap();

@@ -15,7 +15,7 @@ use stentor_client::{ErrorKind, WatchItem};
 use stentor_mvcc::ProgressLog;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_state::View;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -142,7 +142,8 @@ impl Verification {
 
 /// Compares the copy whenever that is requested, and from time to time. Returns if there is a difference.
 pub(crate) fn run(relay: &Relay) -> BoxFuture<'_, CopyError> {
-    let (verification, random) = (&relay.verification, &relay.node().local.environment.random);
+    let verification = &relay.verification;
+    let random = &relay.node().local.environment.random;
     Box::pin(async move {
         loop {
             // Relays that have started together don't compare together.
@@ -172,7 +173,8 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
     while relay.node().reads.catch_up().await.is_err() {
         sleep(RETRY_DELAY).await;
     }
-    let (start, revision) = (Instant::now(), relay.revision());
+    let start = Instant::now();
+    let revision = relay.revision();
     let mut next = Some(relay.source().first_key());
     let progress = progress_log(relay);
     while let Some(from) = next.clone() {
@@ -224,13 +226,15 @@ fn progress_log(relay: &Relay) -> ProgressLog {
 async fn compare_part(relay: &Relay, from: Bytes) -> Result<Option<Bytes>, VerifyError> {
     let view = relay.node().view();
     let prefix = relay.source().prefix();
-    let (_, end) = if prefix.is_empty() { KeyRange::all() } else { KeyRange::prefix(prefix.clone()) }.to_wire();
-    let (key, range_end, limit) = (from.clone(), end.clone(), PART_KEYS as i64 + 1);
+    let (_, end) = if prefix.is_empty() { KeyInterval::all() } else { KeyInterval::prefix(prefix.clone()) }.to_wire();
+    let key = from.clone();
+    let range_end = end.clone();
+    let limit = PART_KEYS as i64 + 1;
     let request = RangeRequest { key, range_end, limit, keys_only: true, ..RangeRequest::default() };
     let mut ours = read(relay, &view, move |view| Ok(view.range(&request)?.kvs)).await?;
     let next = ours.get(PART_KEYS).map(|pair| pair.key.clone());
     ours.truncate(PART_KEYS);
-    let part = KeyRange::from_wire(from, next.clone().unwrap_or(end));
+    let part = KeyInterval::from_wire(from, next.clone().unwrap_or(end));
     let mut pages = relay.source().client().list(to_client_range(&part)).at(view.revision()).pages();
     let mut ours = ours.into_iter();
     while let Some(page) = pages.next().await {
@@ -292,7 +296,8 @@ pub(crate) fn recent_changes(relay: &Relay) -> BoxFuture<'_, Result<(), VerifyEr
 
 /// Watches the source on a member that doesn't copy, only to notice interruptions.
 pub(crate) async fn watch_as_follower(relay: &Relay) -> Infallible {
-    let (source, verification) = (relay.source(), &relay.verification);
+    let source = relay.source();
+    let verification = &relay.verification;
     let has_copy_of_others = |view: View| view.compacted().is_some() && view.members().iter().count() > 1;
     loop {
         let key = stentor_client::KeyRange::key(source.first_key());

@@ -227,7 +227,7 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
 #[tokio::test(start_paused = true)]
 async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() {
     async fn source_with(value: &'static str) -> TestServer {
-        let source = TestServer::start_with(&["--stentor-cluster-id=0xc1"]).await.unwrap();
+        let source = TestServer::start_with(&["--cluster-id=0xc1"]).await.unwrap();
         source.put("old", value).await.unwrap();
         // Pushes the key out of the recent changes, which are compared separately.
         for _ in 0..100 {
@@ -381,7 +381,7 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
     /// Starts a source with three keys and further changes. A change without a value deletes its key.
     async fn source_with(changes: &[(&'static str, Option<&'static str>)]) -> TestServer {
         // etcd keeps its cluster id if it is restored with the same flags.
-        let source = TestServer::start_with(&["--stentor-cluster-id=0xc1"]).await.unwrap();
+        let source = TestServer::start_with(&["--cluster-id=0xc1"]).await.unwrap();
         for (key, value) in ["/p/a", "/p/b", "/p/c"].map(|key| (key, Some("old"))).iter().chain(changes) {
             match value {
                 Some(value) => drop(source.client().put(*key, *value).await.unwrap()),

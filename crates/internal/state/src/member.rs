@@ -363,7 +363,8 @@ mod tests {
             let engine = MemoryEngine::open(&disk).unwrap();
             restore(&mut &bytes[..], &engine, &RestoreOptions::default()).unwrap();
             let found = Store::open(engine, Default::default()).unwrap().view();
-            let (all, none) = (store.view(), Members::default());
+            let all = store.view();
+            let none = Members::default();
             assert_eq!(found.members(), if of_member { all.members() } else { &none });
         }
     }

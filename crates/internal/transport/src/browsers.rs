@@ -66,7 +66,8 @@ impl BrowserRules {
     /// Normalizes an origin by adding the default port, which browsers omit. `None` if the text is not an HTTP origin.
     pub fn parse_origin(text: &str) -> Option<String> {
         let uri: Uri = text.parse().ok()?;
-        let (scheme, host) = (uri.scheme_str()?, uri.host()?);
+        let scheme = uri.scheme_str()?;
+        let host = uri.host()?;
         let port = match scheme {
             "http" => 80,
             "https" => 443,

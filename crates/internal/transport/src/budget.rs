@@ -138,7 +138,7 @@ impl Budget {
                 held_bytes = balance.held[BUFFERS].load(Relaxed),
                 budget_bytes = self.bytes,
                 "closed the connection that holds the most memory in unfinished requests and unread responses; if the \
-                 client is behaving well, raise --stentor-max-buffer-bytes"
+                 client is behaving well, raise --max-buffer-bytes"
             );
             balance.close.cancel();
         }

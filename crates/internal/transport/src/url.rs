@@ -70,7 +70,8 @@ impl Url {
     /// Replaces port 0, which stands for any free port. Other URLs stay as they are.
     pub fn choose_port(&mut self, port: u16) {
         if let (0, None, Some((rest, _))) = (self.port, &self.socket, self.text.rsplit_once(':')) {
-            (self.text, self.port) = (format!("{rest}:{port}"), port);
+            self.text = format!("{rest}:{port}");
+            self.port = port;
         }
     }
 
@@ -227,7 +228,8 @@ mod tests {
             ("http://127.0.0.1:0", "https://127.0.0.1:0", false, false),
             ("unix:///a", "unix:///b", false, false),
         ] {
-            let (one, other) = (Url::parse(one).unwrap(), Url::parse(other).unwrap());
+            let one = Url::parse(one).unwrap();
+            let other = Url::parse(other).unwrap();
             assert_eq!((one.is_same_socket(&other), one.overlaps(&other)), (is_same, overlaps), "{one} and {other}");
         }
     }

@@ -50,7 +50,8 @@ impl Batch {
         if let Some(write) = write {
             write(&mut self.bytes);
         }
-        let (value, end) = (start + key.len(), self.bytes.len());
+        let value = start + key.len();
+        let end = self.bytes.len();
         self.ops.push(Position { family, is_delete: write.is_none(), key: start, value, end });
     }
 

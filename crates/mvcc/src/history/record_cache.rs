@@ -80,7 +80,8 @@ impl Weighter<ChangeId, Record> for ByBytes {
 impl RecordCache {
     /// Creates a cache of `bytes` bytes. With 0 it stores nothing.
     pub(crate) fn new(bytes: usize) -> RecordCache {
-        let (for_new, for_read) = (bytes / NEW_SHARE, bytes - 2 * (bytes / NEW_SHARE));
+        let for_new = bytes / NEW_SHARE;
+        let for_read = bytes - 2 * (bytes / NEW_SHARE);
         let queue = || NewRecords { records: VecDeque::new(), bytes: 0, max_bytes: for_new as u64 };
         let items = for_read / 512;
         RecordCache {

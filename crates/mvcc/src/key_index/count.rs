@@ -1,4 +1,4 @@
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::node::{Clip, Node, Summary};
 use super::reached::{Point, reached};
@@ -6,11 +6,11 @@ use crate::work;
 
 /// Counts the keys of `range` that exist at `at`. Skips nodes without later changes, so at the newest revision only
 /// both ends of the range are visited.
-pub(super) fn count(node: &Node, summary: Summary, range: &KeyRange, at: Revision) -> u64 {
+pub(super) fn count(node: &Node, summary: Summary, range: &KeyInterval, at: Revision) -> u64 {
     if range.is_empty() { 0 } else { count_below(node, summary, range, at, Clip::BOTH) }
 }
 
-fn count_below(node: &Node, summary: Summary, range: &KeyRange, at: Revision, clip: Clip) -> u64 {
+fn count_below(node: &Node, summary: Summary, range: &KeyInterval, at: Revision, clip: Clip) -> u64 {
     if summary.nothing_at(at) {
         reached(Point::SubtreeSkipped);
         return 0;

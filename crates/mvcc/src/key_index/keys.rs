@@ -36,7 +36,8 @@ impl Keys {
 
     /// Returns the number of strings at the front that satisfy `pred`, which must hold for a prefix.
     pub(super) fn partition_point(&self, mut pred: impl FnMut(&[u8]) -> bool) -> usize {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             if pred(self.get(middle)) { low = middle + 1 } else { high = middle }
@@ -46,7 +47,8 @@ impl Keys {
 
     /// Searches sorted strings for `key`. Returns its position, or where to insert it.
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             match self.get(middle).cmp(key) {
@@ -78,7 +80,8 @@ impl Keys {
     }
 
     pub(super) fn remove(&mut self, i: usize) {
-        let (start, end) = (self.bytes_before(i), self.ends[i] as usize);
+        let start = self.bytes_before(i);
+        let end = self.ends[i] as usize;
         self.bytes.drain(start..end);
         self.ends.remove(i);
         for later in &mut self.ends[i..] {
@@ -171,7 +174,8 @@ mod tests {
     #[test]
     fn keys_behave_like_a_vector_of_vectors() {
         let mut rng = StdRng::seed_from_u64(7);
-        let (mut keys, mut model) = (Keys::default(), Vec::<Vec<u8>>::new());
+        let mut keys = Keys::default();
+        let mut model = Vec::<Vec<u8>>::new();
         for _ in 0..2_000 {
             let key = vec![rng.random::<u8>(); rng.random_range(0..5)];
             let i = rng.random_range(0..=model.len());

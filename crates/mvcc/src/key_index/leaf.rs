@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::edit::Changed;
 use super::entry::{Edit, Entry, Head};
@@ -62,7 +62,7 @@ impl Leaf {
     }
 
     /// Returns the positions of the keys in `range`.
-    pub(super) fn span(&self, range: &KeyRange, clip: Clip) -> (usize, usize) {
+    pub(super) fn span(&self, range: &KeyInterval, clip: Clip) -> (usize, usize) {
         let from = if clip.left { self.keys.partition_point(|key| key < &range.start()[..]) } else { 0 };
         let to = if clip.right { self.keys.partition_point(|key| !range.ends_before(key)) } else { self.keys.len() };
         (from, to.max(from))
@@ -110,7 +110,8 @@ impl Leaf {
 
     pub(super) fn summary_of(&self, i: usize) -> Summary {
         let entry = self.entry(i);
-        let (live, newest) = (u64::from(entry.head.is_live()), entry.head.revision());
+        let live = u64::from(entry.head.is_live());
+        let newest = entry.head.revision();
         Summary { live, newest, oldest: entry.oldest().revision }
     }
 
@@ -122,7 +123,8 @@ impl Leaf {
     pub(super) fn change(&mut self, key: &[u8], at: ChangeId, edit: Edit) -> (Changed, bool) {
         match self.keys.search(key) {
             Ok(i) => {
-                let (before, generation) = (self.heads[i].change(), self.heads[i].generation());
+                let before = self.heads[i].change();
+                let generation = self.heads[i].generation();
                 let after = edit.apply(generation, at);
                 self.push_recent(i, Packed::new(before));
                 self.heads[i] = Head::new(at, after, self.heads[i].recent_end);

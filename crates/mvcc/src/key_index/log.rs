@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::keys::{Keys, clone_with_room};
 use super::reached::{Point, reached};
@@ -114,7 +114,7 @@ impl Log {
     }
 
     /// Returns the sum of all transitions of keys in `range` after `at`, which must not be below the floor.
-    pub(super) fn sum_after(&self, range: &KeyRange, at: Revision) -> i64 {
+    pub(super) fn sum_after(&self, range: &KeyInterval, at: Revision) -> i64 {
         let newer = self.tail.iter().rev().take_while(|(_, revision, _)| *revision > at);
         let mut sum: i64 = newer.filter(|(key, ..)| range.contains(key)).map(|(.., delta)| i64::from(delta)).sum();
         let blocks = self.levels.blocks.iter().flat_map(|level| level.iter().rev());
@@ -151,7 +151,8 @@ impl Levels {
 impl Block {
     fn new(mut transitions: Vec<(&[u8], Revision, i32)>) -> Block {
         let revisions = || transitions.iter().map(|(_, revision, _)| *revision);
-        let (first, last) = (revisions().min().unwrap_or_default(), revisions().max().unwrap_or_default());
+        let first = revisions().min().unwrap_or_default();
+        let last = revisions().max().unwrap_or_default();
         // This sort takes advantage of the sorted runs in merged blocks.
         transitions.sort_by_key(|(key, ..)| *key);
         let bytes = transitions.iter().map(|(key, ..)| key.len()).sum();
@@ -173,7 +174,7 @@ impl Block {
         revisions.map(|(i, &revision)| (self.keys.get(i), revision, self.sums[i + 1] - self.sums[i]))
     }
 
-    fn sum_after(&self, range: &KeyRange, at: Revision) -> i64 {
+    fn sum_after(&self, range: &KeyInterval, at: Revision) -> i64 {
         let from = self.keys.partition_point(|key| key < &range.start()[..]);
         let to = self.keys.partition_point(|key| !range.ends_before(key)).max(from);
         if self.first > at {

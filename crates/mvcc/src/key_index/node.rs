@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::keys::{Keys, clone_with_room, fit, make_room};
 use super::leaf::Leaf;
@@ -197,7 +197,7 @@ impl Inner {
     }
 
     /// Returns the positions of the children that may contain keys of `range`, which must not be empty.
-    pub(super) fn span(&self, range: &KeyRange, clip: Clip) -> (usize, usize) {
+    pub(super) fn span(&self, range: &KeyInterval, clip: Clip) -> (usize, usize) {
         let from = if clip.left { self.route(range.start()) } else { 0 };
         let to = if clip.right { self.lows.partition_point(|low| !range.ends_before(low)) } else { self.lows.len() };
         (from, to.max(from))

@@ -1,7 +1,7 @@
 use std::io;
 use std::sync::Arc;
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::count::count;
 use super::entry::Entry;
@@ -48,12 +48,12 @@ impl IndexView {
     /// Iterates over the keys of `range` that exist at `at`, in ascending order. Starting costs O(log n). Each key
     /// costs O(1) unless many keys without relevant changes lie in between; subtrees in which no key exists at `at` are
     /// skipped.
-    pub fn range<'a>(&'a self, range: &KeyRange, at: Revision) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
+    pub fn range<'a>(&'a self, range: &KeyInterval, at: Revision) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
         self.range_in(Direction::Ascending, range, at)
     }
 
     /// Like [`IndexView::range`], but returns the keys leaf by leaf.
-    pub(crate) fn leaves(&self, range: &KeyRange, at: Revision) -> impl Iterator<Item = LeafRange<'_>> {
+    pub(crate) fn leaves(&self, range: &KeyInterval, at: Revision) -> impl Iterator<Item = LeafRange<'_>> {
         let mut walk = Walk::new(&self.root, range, Skip::EmptyAt(at), Direction::Ascending);
         std::iter::from_fn(move || {
             let (leaf, from, to) = walk.next_leaf()?;
@@ -62,7 +62,7 @@ impl IndexView {
     }
 
     /// Iterates over the newest changes of the existing keys of `range`, in key order. Faster than [`IndexView::range`].
-    pub(crate) fn newest(&self, range: &KeyRange) -> impl Iterator<Item = Newest> {
+    pub(crate) fn newest(&self, range: &KeyInterval) -> impl Iterator<Item = Newest> {
         self.leaves(range, Revision::MAX).flat_map(|part| part.leaf.newest_in(part.from, part.to))
     }
 
@@ -70,7 +70,7 @@ impl IndexView {
     pub(crate) fn range_in<'a>(
         &'a self,
         direction: Direction,
-        range: &KeyRange,
+        range: &KeyInterval,
         at: Revision,
     ) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
         Walk::new(&self.root, range, Skip::EmptyAt(at), direction)
@@ -82,7 +82,7 @@ impl IndexView {
     /// O(log n) at the newest revision. For an older one, later creations and deletions are subtracted: a log has the
     /// newest 131,072 of them (fewer if their keys exceed 32 MiB), which takes up to some 50 binary searches. Beyond
     /// the log, all nodes with later changes are scanned.
-    pub fn count(&self, range: &KeyRange, at: Revision) -> u64 {
+    pub fn count(&self, range: &KeyInterval, at: Revision) -> u64 {
         if self.summary.newest <= at {
             return count(&self.root, self.summary, range, Revision::MAX);
         }
@@ -96,7 +96,7 @@ impl IndexView {
     }
 
     /// Returns [`IndexView::count`] if that needs no scan, and otherwise an upper bound.
-    pub(crate) fn count_at_most(&self, range: &KeyRange, at: Revision) -> u64 {
+    pub(crate) fn count_at_most(&self, range: &KeyInterval, at: Revision) -> u64 {
         if at >= self.log.floor() {
             return self.count(range, at);
         }
@@ -116,7 +116,7 @@ impl IndexView {
     }
 
     /// Iterates over the keys of `range` with all of their changes, in ascending order. Includes deleted keys.
-    pub fn entries_in<'a>(&'a self, range: &KeyRange) -> impl Iterator<Item = KeyEntry<'a>> + use<'a> {
+    pub fn entries_in<'a>(&'a self, range: &KeyInterval) -> impl Iterator<Item = KeyEntry<'a>> + use<'a> {
         Walk::new(&self.root, range, Skip::Nothing, Direction::Ascending).map(|(key, entry)| KeyEntry { key, entry })
     }
 
@@ -125,7 +125,7 @@ impl IndexView {
     ///
     /// Visits only the ends of the range and the leaves with such changes. Gives up and returns `None` if there are more
     /// than `limit` changes, or if they are scattered over more than 8,192 leaves.
-    pub fn changes_since(&self, range: &KeyRange, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
+    pub fn changes_since(&self, range: &KeyInterval, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
         let mut walk = Walk::new(&self.root, range, Skip::OlderThan(from), Direction::Ascending);
         let mut found = Vec::new();
         for _ in 0..=MAX_CHANGED_LEAVES {
@@ -252,7 +252,7 @@ mod tests {
         /// Iterates over all keys, including the empty one.
         pub(in crate::key_index) fn entries(&self) -> impl Iterator<Item = KeyEntry<'_>> {
             let empty = self.entry(b"").map(|entry| KeyEntry { key: b"", entry });
-            empty.into_iter().chain(self.entries_in(&KeyRange::all()))
+            empty.into_iter().chain(self.entries_in(&KeyInterval::all()))
         }
 
         /// Returns the memory use in bytes, accurate to a few percent. Visits every node, and includes nodes shared with

@@ -1,4 +1,4 @@
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::entry::Entry;
 use super::leaf::Leaf;
@@ -8,7 +8,7 @@ use crate::work;
 
 /// Iterates over the keys of a range in one direction, skipping subtrees without results.
 pub(super) struct Walk<'a> {
-    range: KeyRange,
+    range: KeyInterval,
     skip: Skip,
     direction: Direction,
     /// Inner nodes on the path from the root, with their remaining children.
@@ -45,7 +45,7 @@ struct Frame<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn new(root: &'a Node, range: &KeyRange, skip: Skip, direction: Direction) -> Walk<'a> {
+    pub(super) fn new(root: &'a Node, range: &KeyInterval, skip: Skip, direction: Direction) -> Walk<'a> {
         let mut walk =
             Walk { range: range.clone(), skip, direction, stack: Vec::new(), leaf: Leaf::EMPTY, from: 0, to: 0 };
         if !range.is_empty() {
@@ -74,7 +74,8 @@ impl<'a> Walk<'a> {
         while self.from == self.to {
             self.advance()?;
         }
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         self.from = self.to;
         Some((self.leaf, from, to))
     }

@@ -55,13 +55,15 @@ impl Batch {
         pair_bytes: usize,
         max_bytes: usize,
     ) -> Result<vec::IntoIter<Pairs>, Error> {
-        let (mut read, mut group_of) = (Vec::with_capacity(self.groups.len()), Vec::with_capacity(self.len()));
+        let mut read = Vec::with_capacity(self.groups.len());
+        let mut group_of = Vec::with_capacity(self.len());
         for (group, n) in self.groups.iter().zip(0..u32::MAX) {
             let bytes = Vec::with_capacity(group.len() * (pair_bytes + SPARE_BYTES));
             read.push(Pairs { bytes, spans: vec![0..0; group.len()] });
             group_of.resize(group.end, n);
         }
-        let (mut held, mut wanted) = (0, self.len());
+        let mut held = 0;
+        let mut wanted = self.len();
         source.visit_pairs(&self.changes, &mut |position, pair| {
             let n = group_of[position] as usize;
             held += read[n].insert(position - self.groups[n].start, pair);
@@ -78,7 +80,8 @@ impl Batch {
 impl Pairs {
     /// Adds the pair of the group's `n`th change, and returns its encoded length.
     fn insert(&mut self, n: usize, pair: &[u8]) -> usize {
-        let (start, length) = (self.bytes.len(), 1 + encoded_len_varint(pair.len() as u64) + pair.len());
+        let start = self.bytes.len();
+        let length = 1 + encoded_len_varint(pair.len() as u64) + pair.len();
         if start + length > self.bytes.capacity() {
             // Doubling would waste too much, since most buffers are only a little too small.
             self.bytes.reserve_exact(length + start / 4);

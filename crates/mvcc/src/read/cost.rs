@@ -6,7 +6,7 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::range_request::SortTarget;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use crate::read::encode::is_plain;
 use crate::read::range::Plan;
@@ -55,7 +55,7 @@ impl View {
     /// Returns `None` if the range would have to be sampled and `budget` bytes are too few for that. Sampling is by far
     /// the slowest part of an estimate.
     fn cost(&self, request: &RangeRequest, budget: u64) -> Option<u64> {
-        let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
+        let range = KeyInterval::from_wire(request.key.clone(), request.range_end.clone());
         // The index knows the newest version of each key, but for its value and lease.
         let old = Revision::new(request.revision).filter(|at| *at > Revision::ZERO && *at < self.revision());
         let is_old = old.is_some();
@@ -108,7 +108,8 @@ impl View {
 
 /// Returns the range request for the previous pairs of a delete.
 fn deleted(request: &DeleteRangeRequest) -> RangeRequest {
-    let (key, range_end) = (request.key.clone(), request.range_end.clone());
+    let key = request.key.clone();
+    let range_end = request.range_end.clone();
     RangeRequest { key, range_end, count_only: !request.prev_kv, ..RangeRequest::default() }
 }
 

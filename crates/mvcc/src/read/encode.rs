@@ -1,7 +1,7 @@
 //! Encodes the response of a range read directly: key-value pairs are copied from history without decoding them.
 
 use prost::Message;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 
 use crate::read::limits::{Cancellable, ReadLimits};
@@ -91,7 +91,7 @@ pub(crate) fn encode_range(
         return Ok(None);
     }
     let count = if pairs.more {
-        let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
+        let range = KeyInterval::from_wire(request.key.clone(), request.range_end.clone());
         source.index().count(&range, source.readable(request.revision)?) as i64
     } else {
         pairs.keys as i64
@@ -127,7 +127,8 @@ mod tests {
     fn encoded_ranges_equal_decoded_ones() {
         let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
         for n in 0..1300 {
-            let (key, value) = (format!("k{n:04}").into(), vec![b'v'; n % 300].into());
+            let key = format!("k{n:04}").into();
+            let value = vec![b'v'; n % 300].into();
             store.put(PutRequest { key, value, ..Default::default() }).unwrap();
         }
         store.delete_range(DeleteRangeRequest { key: "k0007".into(), ..Default::default() }).unwrap();
@@ -159,8 +160,10 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(22);
         let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
         let key = |n: u32| Bytes::from(format!("k{n:04}"));
-        let all = KeyRange::all();
-        let (mut cached, mut cut, mut old) = (0, 0, 0);
+        let all = KeyInterval::all();
+        let mut cached = 0;
+        let mut cut = 0;
+        let mut old = 0;
         for round in 0..3_000 {
             let n = rng.random_range(0..500);
             if rng.random_range(0..4) == 0 {
@@ -200,10 +203,12 @@ mod tests {
     fn encoding_stops_at_the_size_limit() {
         let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
         for n in 0..100 {
-            let (key, value) = (format!("k{n:03}").into(), vec![b'v'; 1000 * (n % 10)].into());
+            let key = format!("k{n:03}").into();
+            let value = vec![b'v'; 1000 * (n % 10)].into();
             store.put(PutRequest { key, value, ..Default::default() }).unwrap();
         }
-        let (view, header) = (store.view(), ResponseHeader::default());
+        let view = store.view();
+        let header = ResponseHeader::default();
         let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
         for request in
             [all.clone(), RangeRequest { limit: 50, ..all.clone() }, RangeRequest { sort_order: 2, ..all.clone() }]

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::ops::ControlFlow;
 use std::thread;
 
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use crate::engine::Family;
 use crate::history::record::Parts;
@@ -70,7 +70,8 @@ impl View {
     /// # Errors
     /// Returns [`Canceled`](EtcdError::Canceled) if it is no longer wanted, and the errors of [`View::hash_kv`].
     pub fn hash(&self, hashed: Hashed, is_wanted: &dyn Fn() -> bool) -> Result<KvHash, Error> {
-        let (progress, mut unreported) = (ProgressLog::new("hashing the store", "bytes", self.logical_bytes()), 0);
+        let progress = ProgressLog::new("hashing the store", "bytes", self.logical_bytes());
+        let mut unreported = 0;
         let on_read = &mut |bytes: u64| {
             unreported += bytes;
             if unreported < STEP_BYTES {
@@ -173,7 +174,7 @@ impl LivePuts<'_> {
         if id >= self.end {
             self.next.clear();
             self.end = Revision::MAX.into();
-            for put in self.index.leaves(&KeyRange::all(), self.at).flat_map(|leaf| leaf.changes()) {
+            for put in self.index.leaves(&KeyInterval::all(), self.at).flat_map(|leaf| leaf.changes()) {
                 if (id..self.end).contains(&put) {
                     self.next.push(put);
                 }

@@ -172,7 +172,9 @@ impl EncodedLeaf {
 
     /// Returns a leaf with the pairs of `changes` that are in either leaf.
     pub(crate) fn merge(&self, other: &EncodedLeaf, changes: &[ChangeId]) -> EncodedLeaf {
-        let (mut found, mut ends, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut ends = Vec::new();
+        let mut bytes = Vec::new();
         for ((change, ours), theirs) in changes.iter().zip(self.pairs(changes)).zip(other.pairs(changes)) {
             if let Some(pair) = ours.or(theirs) {
                 bytes.extend_from_slice(pair);
@@ -214,7 +216,8 @@ mod tests {
 
     /// Creates a leaf with the revisions as the text of its pairs.
     fn leaf(revisions: &[i64]) -> EncodedLeaf {
-        let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut ends = Vec::new();
         for revision in revisions {
             bytes.extend(revision.to_string().bytes());
             ends.push(bytes.len());
@@ -276,7 +279,8 @@ mod tests {
         let cache = ListCache::new(1 << 20, EvictedBytes::default());
         let id = LeafId::default;
         let large = |bytes| EncodedLeaf::new(ids(&[1]), vec![bytes], vec![0; bytes].into());
-        let (fits, too_large) = (id(), id());
+        let fits = id();
+        let too_large = id();
         cache.insert(fits, large(8 << 10));
         cache.insert(too_large, large((8 << 10) + 1));
         assert!(cache.get(fits).is_some() && cache.get(too_large).is_none());

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use crate::history::record::Record;
@@ -56,7 +56,7 @@ pub(crate) fn append_pairs(
     out: &mut EncodedPairs,
 ) -> Result<(), Error> {
     let at = source.readable(request.revision)?;
-    let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
+    let range = KeyInterval::from_wire(request.key.clone(), request.range_end.clone());
     let mut pairs = Pairs { source, max_bytes, begin: out.bytes.len(), out };
     if let Some(key) = range.single() {
         if let Some(found) = source.index().get(key, at) {
@@ -137,7 +137,8 @@ impl Part<'_> {
             return Ok((read.bytes, read.spans.iter().map(|span| span.end).collect()));
         }
         let length = read.bytes.len() + self.known().flatten().map(<[u8]>::len).sum::<usize>();
-        let (mut buffer, mut ends) = (Vec::with_capacity(length), Vec::with_capacity(self.changes.len()));
+        let mut buffer = Vec::with_capacity(length);
+        let mut ends = Vec::with_capacity(self.changes.len());
         let mut missing = read.spans.into_iter().map(|span| &read.bytes[span]);
         for known in self.known() {
             let pair = known.or_else(|| missing.next());
@@ -160,7 +161,8 @@ struct Pairs<'a> {
 impl Pairs<'_> {
     /// Returns the next leaves to read, about as many as fit, and a group of missing changes for each.
     fn plan<'a>(&self, wanted: &mut Wanted<'a, impl Iterator<Item = LeafRange<'a>>>) -> (Vec<Part<'a>>, Batch) {
-        let (mut parts, mut batch) = (Vec::new(), Batch::default());
+        let mut parts = Vec::new();
+        let mut batch = Batch::default();
         let mut room = match self.pair_bytes() {
             Some(bytes) => self.room().min(BATCH_BYTES) / (bytes + BATCH_OVERHEAD) + 1,
             None => FIRST_BATCH,
@@ -272,7 +274,8 @@ mod tests {
         let mut numbers: Vec<usize> = (0..KEYS).collect();
         numbers.shuffle(&mut StdRng::seed_from_u64(40));
         for n in numbers {
-            let (key, value) = (format!("k{n:04}").into(), vec![n as u8; size(n)].into());
+            let key = format!("k{n:04}").into();
+            let value = vec![n as u8; size(n)].into();
             store.put(PutRequest { key, value, ..Default::default() }).unwrap();
         }
         (store, directory)
@@ -293,7 +296,7 @@ mod tests {
             begin: 0,
             out: &mut out,
         };
-        let range = KeyRange::all();
+        let range = KeyInterval::all();
         let mut wanted = Wanted { leaves: view.index().leaves(&range, view.revision()), rest: None, left: usize::MAX };
         assert_eq!(pairs.plan(&mut wanted).1.len(), KEYS);
         let read = view.first_pairs_encoded(&all(), usize::MAX).unwrap();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use crate::key_index::{Direction, Found, Generation};
 use crate::read::source::Source;
@@ -31,7 +31,7 @@ const CHUNK: usize = 1024;
 /// Serves a range request, which must have been validated.
 pub(crate) fn range(source: &impl Source, request: &RangeRequest) -> Result<RangeResult, Error> {
     let at = source.readable(request.revision)?;
-    let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
+    let range = KeyInterval::from_wire(request.key.clone(), request.range_end.clone());
     let revision = source.current();
     if request.count_only {
         let count = source.index().count(&range, at) as i64;
@@ -119,7 +119,7 @@ impl Plan<'_> {
             || self.is_sorted_by(SortTarget::Version)
     }
 
-    fn scan(&self, source: &impl Source, range: &KeyRange, at: Revision) -> Result<Vec<Candidate>, Error> {
+    fn scan(&self, source: &impl Source, range: &KeyInterval, at: Revision) -> Result<Vec<Candidate>, Error> {
         let most = self.scan_limit.unwrap_or(usize::MAX);
         let candidate = |(key, found): (&[u8], Found)| -> Result<Candidate, Error> {
             // Includes the work of sorting it.

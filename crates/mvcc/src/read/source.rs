@@ -72,9 +72,12 @@ pub(crate) trait Source {
 /// Passes the encoded pairs of changes from an engine to `visit`. Missing records are an error, since the index refers to
 /// them.
 pub(crate) fn visit_stored(engine: &dyn Engine, ids: &[ChangeId], visit: &mut VisitValue<'_>) -> Result<(), Error> {
-    let (mut is_found, mut wanted, mut unreadable) = (vec![false; ids.len()], ids.len(), None);
+    let mut is_found = vec![false; ids.len()];
+    let mut wanted = ids.len();
+    let mut unreadable = None;
     // Work is counted by thread, and the engine may call from others.
-    let (mut done, most) = (0, work::left());
+    let mut done = 0;
+    let most = work::left();
     let read = engine.visit_many(Family::History, &keys_of(ids), &mut |position, value| {
         is_found[position] = true;
         done += work::RECORD + work::KEY + 2 * work::of_bytes(value.len());

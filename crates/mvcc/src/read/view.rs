@@ -4,7 +4,7 @@ use std::thread;
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use crate::engine::Family;
 use crate::history::record::{Parts, Record};
@@ -95,7 +95,7 @@ impl View {
     }
 
     /// Returns the number of keys in a range at the newest revision. O(log n).
-    pub fn count(&self, range: &KeyRange) -> u64 {
+    pub fn count(&self, range: &KeyInterval) -> u64 {
         self.state.index.count(range, self.state.revision)
     }
 
@@ -168,7 +168,9 @@ impl View {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn pairs_before(&self, changes: &[&Record], max_bytes: usize) -> Result<Vec<Option<Bytes>>, Error> {
-        let (mut pairs, mut positions, mut keys) = (vec![None; changes.len()], Vec::new(), Vec::new());
+        let mut pairs = vec![None; changes.len()];
+        let mut positions = Vec::new();
+        let mut keys = Vec::new();
         for (at, change) in changes.iter().enumerate() {
             let Some(before) = change.previous.filter(|before| before.revision < change.id.revision) else { continue };
             match self.state.cache.get(before) {
@@ -179,10 +181,12 @@ impl View {
                 }
             }
         }
-        let (mut records, mut bytes) = (0, 0);
+        let mut records = 0;
+        let mut bytes = 0;
         self.state.engine.visit_many(Family::History, &keys, &mut |n, value| {
             pairs[positions[n]] = Parts::parse(value).ok().and_then(|parts| parts.put()).map(Bytes::copy_from_slice);
-            (records, bytes) = (records + 1, bytes + value.len());
+            records = records + 1;
+            bytes = bytes + value.len();
             if bytes > max_bytes { 0 } else { usize::MAX }
         })?;
         work::add(records * work::RECORD + work::of_bytes(bytes));

@@ -129,10 +129,13 @@ impl SnapshotReader {
         let end = ChangeId::from(self.view.revision().next());
         self.encoder.reserve(self.unread_bytes.min(wanted as u64) as usize + 2 * FRAME_BYTES);
         let unread_bytes = self.unread_bytes;
-        let (mut records, mut done, mut stopped) = (0, 0, None);
+        let mut records = 0;
+        let mut done = 0;
+        let mut stopped = None;
         engine.visit(Family::History, &from.to_bytes(), Some(&end.to_bytes()), &mut |key, value| {
             let (added, work) = work::measure(|| self.add(key, value, unreclaimed));
-            (records, done) = (records + 1, done + work);
+            records = records + 1;
+            done = done + work;
             if records % RECORDS_PER_YIELD == 0 {
                 thread::yield_now();
             }

@@ -171,7 +171,8 @@ impl Restorer<'_> {
         let beyond = || RestoreError::Bump { revision: header.revision, bump };
         progress.revision = progress.revision.checked_add_unsigned(bump).ok_or_else(beyond)?;
         if let Some(LogPosition { term, index }) = options.applied {
-            (progress.applied_term, progress.applied_index) = (term, index);
+            progress.applied_term = term;
+            progress.applied_index = index;
         }
         let compaction = match options.mark_compacted {
             true => Some(Compaction { revision: progress.revision, ..compaction.unwrap_or_default() }),

@@ -29,7 +29,8 @@ impl<W: Write> SnapshotWriter<W> {
         let revision = |number| Revision::new(number).ok_or_else(|| invalid("the header has a negative revision"));
         let mut meta = records;
         // The sums are computed when the snapshot is restored.
-        let (applied, sums) = (LogPosition::default(), Sums::default());
+        let applied = LogPosition::default();
+        let sums = Sums::default();
         let progress = meta::encode_progress(revision(header.revision)?, header.logical_bytes, applied, 0, sums);
         meta.push((meta::PROGRESS.to_vec(), progress));
         if header.compacted_revision >= 0 {

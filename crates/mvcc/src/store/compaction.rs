@@ -234,7 +234,9 @@ impl<E: Extension> Store<E> {
             compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
         // Advance only after all deletions. A failed step is repeated, since no later pass scans these records.
-        (compactor.current, compactor.scanned, compactor.pace) = (Some((target, next)), scanned, Some(pace));
+        compactor.current = Some((target, next));
+        compactor.scanned = scanned;
+        compactor.pace = Some(pace);
         Ok(CompactionStep::Worked { scanned: records.len(), deleted, lead })
     }
 
@@ -251,7 +253,8 @@ impl<E: Extension> Store<E> {
         view: View,
         target: Revision,
     ) -> Result<CompactionStep, Error> {
-        let (engine, logical_bytes) = (view.state().engine.clone(), view.logical_bytes());
+        let engine = view.state().engine.clone();
+        let logical_bytes = view.logical_bytes();
         let counted = compactor.retained.take().filter(|counted| counted.next.revision == target);
         let retained = counted.unwrap_or(Retained::new(target)).count(&view, &compactor.scanned, RETAINED_PER_STEP)?;
         if !retained.is_all {
@@ -263,8 +266,10 @@ impl<E: Extension> Store<E> {
         failpoints::BEFORE_COMPACTION_FINISHED.hit();
         self.set_compaction_finished(target, retained.bytes)?;
         failpoints::AFTER_COMPACTION_FINISHED.hit();
-        (compactor.finished, compactor.is_counted) = (target, true);
-        (compactor.current, compactor.pace) = (None, None);
+        compactor.finished = target;
+        compactor.is_counted = true;
+        compactor.current = None;
+        compactor.pace = None;
         if compactor.deleted_bytes >= RECLAIM_BYTES.max(logical_bytes / 4) {
             compactor.deleted_bytes = 0;
             // This can take minutes. A received store would wait for the lock, and the view would keep a copy of the index.
@@ -335,7 +340,8 @@ impl Retained {
 
 /// Returns up to `most` of the next records; fewer if they are large.
 fn some_records(mut records: impl Iterator<Item = Result<Record, Error>>, most: usize) -> Result<Vec<Record>, Error> {
-    let (mut some, mut bytes) = (Vec::new(), 0);
+    let mut some = Vec::new();
+    let mut bytes = 0;
     while some.len() < most && bytes < STEP_BYTES {
         let Some(record) = records.next().transpose()? else { break };
         bytes += record.encoded_pair().len();
@@ -353,7 +359,8 @@ fn replaced_sizes(
     cpu: Cpu,
 ) -> Result<Vec<Option<u64>>, Error> {
     let is_own_tombstone = |id| records.binary_search_by_key(&id, |r| r.id).is_ok_and(|at| records[at].is_delete());
-    let (mut sizes, mut unknown) = (vec![None; records.len()], Vec::new());
+    let mut sizes = vec![None; records.len()];
+    let mut unknown = Vec::new();
     for (at, record) in records.iter().enumerate() {
         let Some(id) = record.previous.filter(|id| !is_own_tombstone(*id)) else { continue };
         sizes[at] = scanned.get(id);
@@ -362,7 +369,9 @@ fn replaced_sizes(
         }
     }
     let keys: Vec<_> = unknown.iter().map(|(_, id)| id.to_bytes()).collect();
-    let (engine, mut reads, mut unreadable) = (&view.state().engine, 0, None);
+    let engine = &view.state().engine;
+    let mut reads = 0;
+    let mut unreadable = None;
     engine.visit_many(Family::History, &keys, &mut |position, value| {
         let (at, id) = unknown[position];
         match Record::pair_in(value) {
@@ -429,7 +438,8 @@ mod tests {
             store.finish_compactions().unwrap();
         };
         put();
-        let (first, bytes) = (ChangeId::from(store.view().revision()), store.view().logical_bytes());
+        let first = ChangeId::from(store.view().revision());
+        let bytes = store.view().logical_bytes();
         store.put(PutRequest { key: "l".into(), ..Default::default() }).unwrap();
         compact();
         disk.damage(Family::History, &first.to_bytes());

@@ -50,7 +50,8 @@ impl<E: Extension> Store<E> {
     /// Returns whether [`Store::checkpoint_index`] would speed up a restart considerably: much was written since the
     /// last checkpoint, or a large store has none.
     pub fn wants_index_checkpoint(&self) -> bool {
-        let (last, view) = (*self.checkpoint.lock(), self.view());
+        let last = *self.checkpoint.lock();
+        let view = self.view();
         let keys = view.state().index.keys();
         // A restart then spends about as long on history as on the checkpoint, and checkpoints remain a small part of
         // what is written to disk.
@@ -93,7 +94,9 @@ impl<E: Extension> Store<E> {
         let cost = self.history_cost();
         let view = self.view();
         let state = view.state();
-        let (engine, revision, attachments) = (state.engine.clone(), state.revision, state.attachments.clone());
+        let engine = state.engine.clone();
+        let revision = state.revision;
+        let attachments = state.attachments.clone();
         let compacted = state.compacted.unwrap_or_default();
         let header = Header { revision, compacted, history_sum: state.sums.history };
         // The view would keep the old copy of every node that changes meanwhile.
@@ -155,7 +158,9 @@ pub(crate) fn save_sorted(engine: &dyn Engine, sorter: Sorter, header: Header) -
 /// Returns the size of the keys' blocks in bytes.
 fn write(header: Header, index: IndexView, attachments: &Attachments, out: &mut dyn Write) -> io::Result<u64> {
     header.write(index.keys(), out)?;
-    let (mut encoder, mut changes, mut bytes) = (Encoder::default(), Vec::new(), 0);
+    let mut encoder = Encoder::default();
+    let mut changes = Vec::new();
+    let mut bytes = 0;
     let mut write_keys = |block: Vec<u8>| {
         bytes += block.len() as u64;
         write_block(out, &block)
@@ -223,8 +228,10 @@ pub(crate) fn read(
     }
     let header = read_block(&mut blob)?;
     let rest = &mut &header[..];
-    let (at, keys) = (Revision::new(take(rest)?).ok_or(Malformed)?, take(rest)?);
-    let (was_compacted, history_sum) = (take::<i64>(rest)?, take(rest)?);
+    let at = Revision::new(take(rest)?).ok_or(Malformed)?;
+    let keys = take(rest)?;
+    let was_compacted = take::<i64>(rest)?;
+    let history_sum = take(rest)?;
     if at > revision || was_compacted > compacted.unwrap_or_default().get() {
         return Err(Unusable::Ahead(at));
     } else if !is_usable(at, complete_from) {

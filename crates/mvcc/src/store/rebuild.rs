@@ -141,10 +141,13 @@ impl Source<'_> {
             "keys",
             runs.iter().map(|run| run.keys).fold(0, u64::saturating_add),
         );
-        let (mut merge, mut builder, mut attached) = (Merge::new(runs)?, Builder::new(), Vec::new());
+        let mut merge = Merge::new(runs)?;
+        let mut builder = Builder::new();
+        let mut attached = Vec::new();
         let mut keys = 0;
         while let Some(item) = merge.next()? {
-            let (newest, revision) = (item.changes[0].id, self.revision);
+            let newest = item.changes[0].id;
+            let revision = self.revision;
             if newest.revision > revision {
                 return Err(Error::inconsistent(format!(
                     "history has {newest}, beyond the store's revision {revision}"
@@ -201,19 +204,25 @@ impl Pass<'_> {
     }
 
     fn read(&self, piece: i64, sorter: &mut Sorter) -> Result<(), Error> {
-        let (from, to) = (self.start_of(piece), self.start_of(piece + 1));
-        let (from, to) = (from.as_ref().map_or(&[][..], |key| key), to.as_ref().map(|key| &key[..]));
-        let (mut sums, mut changes, mut bytes) = (Sums::default(), 0, 0);
+        let from = self.start_of(piece);
+        let to = self.start_of(piece + 1);
+        let from = from.as_ref().map_or(&[][..], |key| key);
+        let to = to.as_ref().map(|key| &key[..]);
+        let mut sums = Sums::default();
+        let mut changes = 0;
+        let mut bytes = 0;
         for entry in self.source.engine.scan(Family::History, from, to)? {
             let record = Record::from_entry(entry?)?;
             sorter.add(&record)?;
             if self.after.is_some() {
                 sums.add_change(&record);
             }
-            (changes, bytes) = (changes + 1, bytes + record.logical_bytes());
+            changes = changes + 1;
+            bytes = bytes + record.logical_bytes();
             if replay_cost(changes, bytes) >= CHECK_COST {
                 self.count(changes, bytes)?;
-                (changes, bytes) = (0, 0);
+                changes = 0;
+                bytes = 0;
             }
         }
         self.sum.fetch_add(sums.history, Ordering::Relaxed);

@@ -164,7 +164,9 @@ impl Sorter {
         // A key that changes often is repeated in many runs. Merging them whenever their size has doubled limits that.
         if self.bytes > 2 * self.merged_bytes.max(2 * self.batch_bytes) {
             let (run, bytes) = merged(mem::take(&mut self.runs))?;
-            (self.runs, self.bytes, self.merged_bytes) = (vec![run], bytes, bytes);
+            self.runs = vec![run];
+            self.bytes = bytes;
+            self.merged_bytes = bytes;
         }
         Ok(())
     }
@@ -178,7 +180,8 @@ impl Sorter {
     fn sort_batch(&mut self) {
         let key = |change: &Unsorted| &self.keys[change.key.clone()];
         self.batch.sort_unstable_by(|a, b| key(a).cmp(key(b)).then_with(|| b.id.cmp(&a.id)));
-        let (mut buffer, mut changes) = (Buffer::default(), Vec::new());
+        let mut buffer = Buffer::default();
+        let mut changes = Vec::new();
         for of_key in self.batch.chunk_by(|a, b| key(a) == key(b)) {
             changes.clear();
             changes.extend(of_key.iter().map(|change| KeyChange { id: change.id, tombstone: change.live.is_none() }));
@@ -194,7 +197,8 @@ impl Sorter {
 
 /// Merges runs into one in memory. Also returns its size in bytes.
 pub(crate) fn merged(runs: Vec<Run>) -> Result<(Run, usize), Malformed> {
-    let (mut merge, mut buffer) = (Merge::new(runs)?, Buffer::default());
+    let mut merge = Merge::new(runs)?;
+    let mut buffer = Buffer::default();
     while let Some(item) = merge.next()? {
         buffer.push(&item.key, &item.changes, item.live);
     }
@@ -275,12 +279,14 @@ impl Cursor {
             let Some(block) = self.run.blocks.next() else {
                 return if self.run.keys == 0 { Ok(false) } else { Err(Malformed) };
             };
-            (self.block, self.read) = (block?, 0);
+            self.block = block?;
+            self.read = 0;
             key.clear();
         }
         self.run.keys = self.run.keys.checked_sub(1).ok_or(Malformed)?;
         let rest = &mut &self.block[self.read..];
-        let (shared, suffix) = (take::<usize>(rest)?, take::<usize>(rest)?);
+        let shared = take::<usize>(rest)?;
+        let suffix = take::<usize>(rest)?;
         if shared > key.len() {
             return Err(Malformed);
         }
@@ -308,7 +314,8 @@ impl Cursor {
 impl Ord for Cursor {
     /// The lowest key is the greatest, and among equal keys the one with the newest change.
     fn cmp(&self, other: &Cursor) -> Ordering {
-        let (own, other) = (&self.item, &other.item);
+        let own = &self.item;
+        let other = &other.item;
         other.key.cmp(&own.key).then_with(|| own.changes.first().cmp(&other.changes.first()))
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use stentor_proto::{EtcdError, KeyRange, RangeEnd};
+use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
 use crate::work;
 
@@ -140,7 +140,7 @@ struct Intervals {
 
 impl Intervals {
     fn insert(&mut self, delete: &DeleteRangeRequest) {
-        let range = KeyRange::from_wire(delete.key.clone(), delete.range_end.clone());
+        let range = KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone());
         match range.end() {
             RangeEnd::Single => self.add(range.start().clone(), [range.start(), &[0][..]].concat().into()),
             RangeEnd::Before(end) => self.add(range.start().clone(), end.clone()),

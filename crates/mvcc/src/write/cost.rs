@@ -1,7 +1,7 @@
 //! Estimates the [work] of applying a write, before it is proposed.
 
 use prost::Message;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::compare::CompareTarget;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
@@ -20,7 +20,7 @@ const UNCERTAIN: u64 = 32 << 10;
 impl View {
     /// Estimates the [work] of applying a put.
     pub fn put_work(&self, put: &PutRequest) -> u64 {
-        let kept = put.ignore_value.then(|| self.bytes_of(&KeyRange::key(put.key.clone())) as u64);
+        let kept = put.ignore_value.then(|| self.bytes_of(&KeyInterval::key(put.key.clone())) as u64);
         CHANGE + (put.key.len() + put.value.len()) as u64 + kept.map_or(0, |bytes| bytes.max(UNCERTAIN))
     }
 
@@ -28,7 +28,7 @@ impl View {
     pub fn delete_work(&self, delete: &DeleteRangeRequest) -> u64 {
         let keys = match delete.range_end.is_empty() {
             true => 1,
-            false => self.count(&KeyRange::from_wire(delete.key.clone(), delete.range_end.clone())),
+            false => self.count(&KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone())),
         };
         LOOKUP + delete.encoded_len() as u64 + keys * CHANGE
     }
@@ -52,7 +52,7 @@ impl View {
     }
 
     fn compare_work(&self, compare: &Compare) -> u64 {
-        let range = || KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
+        let range = || KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone());
         let per_key = if compare.target() == CompareTarget::Lease { 4 * KEY } else { KEY };
         let keys = match compare.target() {
             CompareTarget::Value => {
@@ -65,7 +65,7 @@ impl View {
     }
 
     /// Returns the size of the pairs in a range. The index doesn't know it, so they are read.
-    fn bytes_of(&self, range: &KeyRange) -> usize {
+    fn bytes_of(&self, range: &KeyInterval) -> usize {
         let mut unread = self.count(range) as usize;
         let mut bytes = 0;
         for (_, found) in self.index().range(range, self.revision()).take_while(|_| work::allows(0)) {

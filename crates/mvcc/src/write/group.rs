@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use crate::checksum::Sums;
 use crate::engine::{Batch, Family};
@@ -181,7 +181,8 @@ impl<E: Extension> Group<'_, E> {
     pub(crate) fn sum_up(&mut self) {
         self.records.iter().skip(self.summed_records).for_each(|record| self.sums.add_change(record));
         self.batch.ops_from(self.summed_ops).for_each(|op| self.sums.add_op(op));
-        (self.summed_records, self.summed_ops) = (self.records.len(), self.batch.ops().len());
+        self.summed_records = self.records.len();
+        self.summed_ops = self.batch.ops().len();
     }
 
     /// Puts a key.
@@ -378,7 +379,8 @@ impl<E: Extension> Group<'_, E> {
         }
         let revision = self.current();
         let view = self.seen.get_or_insert_with(|| {
-            let (index, compacted) = (self.index.view(), self.compacted);
+            let index = self.index.view();
+            let compacted = self.compacted;
             View::new(PublishedState { index, revision, compacted, ..PublishedState::clone(self.base) })
         });
         let pairs = Pairs::Range(view.clone(), range.clone());
@@ -430,7 +432,7 @@ impl<E: Extension> Group<'_, E> {
     }
 
     fn delete_pairs(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
-        let range = KeyRange::from_wire(delete.key.clone(), delete.range_end.clone());
+        let range = KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone());
         if delete.prev_kv && self.is_awaited {
             let changes: Vec<ChangeId> = self.index.newest(&range).map(|key| key.change).collect();
             self.defer(changes);
@@ -487,7 +489,9 @@ impl<E: Extension> Group<'_, E> {
         }
         self.latest_unix_ms = self.time_unix_ms;
         self.seen = None;
-        let (len, time_unix_ms, user) = (self.changes - first.sub, self.time_unix_ms, self.user.clone());
+        let len = self.changes - first.sub;
+        let time_unix_ms = self.time_unix_ms;
+        let user = self.user.clone();
         self.large_deletes.push(LargeDelete { keys, len, first, time_unix_ms, user });
         Ok(())
     }

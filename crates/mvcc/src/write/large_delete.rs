@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use crate::attachments::LeaseKeys;
 use crate::history::record::{encode_deleted_pair, encode_head};
@@ -16,7 +16,7 @@ use crate::{ChangeId, ChangeKind};
 #[derive(Clone)]
 pub(crate) enum DeletedKeys {
     /// The keys of a range that exist in this index.
-    Range(IndexView, KeyRange),
+    Range(IndexView, KeyInterval),
     /// The keys that were attached to a lease.
     Lease(LeaseKeys),
 }

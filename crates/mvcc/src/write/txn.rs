@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use crate::key_index::Newest;
 use crate::read::encode::{check_work, is_plain};
@@ -102,7 +102,7 @@ pub(crate) fn choose(source: &impl Source, request: &TxnRequest, read_budget: &m
 /// Evaluates a compare on the current state.
 fn holds(source: &impl Source, compare: &Compare, read_budget: &mut u64) -> Result<bool, Error> {
     work::add(work::LOOKUP);
-    let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
+    let range = KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone());
     let target = CompareTarget::try_from(compare.target);
     let mut keys = source.index().newest(&range).peekable();
     if keys.peek().is_none() {

@@ -7,7 +7,7 @@ use rand::{Rng, SeedableRng};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Durability, Entry as EngineEntry, Family};
 use stentor_mvcc::{LeaseId, Options};
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 
@@ -49,12 +49,12 @@ fn stored(store: &Store) -> Vec<EngineEntry> {
 /// Describes the index, the leases, and the number of keys at recent revisions.
 fn in_memory(store: &Store) -> String {
     let view = store.view();
-    let keys = view.index().entries_in(&stentor_proto::KeyRange::all()).map(|entry| {
+    let keys = view.index().entries_in(&stentor_proto::KeyInterval::all()).map(|entry| {
         let lease = view.attachments().lease_of(entry.key());
         (entry.key(), entry.changes().collect::<Vec<_>>(), entry.generation(), lease)
     });
     let recent = std::iter::successors(Some(view.revision()), |revision| Some(revision.previous())).take(3);
-    let counts: Vec<_> = recent.map(|at| view.index().count(&KeyRange::prefix("k1"), at)).collect();
+    let counts: Vec<_> = recent.map(|at| view.index().count(&KeyInterval::prefix("k1"), at)).collect();
     let attached = [1, 2].map(|id| view.attachments().count_of(LeaseId::new(id).unwrap()));
     format!("{:?} {counts:?} {attached:?}", keys.collect::<Vec<_>>())
 }

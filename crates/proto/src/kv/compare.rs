@@ -136,7 +136,8 @@ impl Compare {
             TargetUnion::Value(_) => CompareTarget::Value,
             TargetUnion::Lease(_) => CompareTarget::Lease,
         };
-        let (result, target) = (self.result as i32, target as i32);
+        let result = self.result as i32;
+        let target = target as i32;
         Ok(Wire { result, target, key, range_end, target_union: Some(self.with.clone()) })
     }
 }

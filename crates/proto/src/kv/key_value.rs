@@ -179,7 +179,8 @@ mod tests {
     #[test]
     fn detached_pairs_release_their_message() {
         let message = Bytes::from(b"..key..value..".to_vec());
-        let (key, value) = (message.slice(2..5), message.slice(7..12));
+        let key = message.slice(2..5);
+        let value = message.slice(7..12);
         let pair = KeyValue::read(mvccpb::KeyValue { key, value, mod_revision: 7, ..mvccpb::KeyValue::default() });
         let kept = pair.detached();
         assert_eq!((&kept, kept.key_str(), kept.value_str()), (&pair, Some("key"), Some("value")));

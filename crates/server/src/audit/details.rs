@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 use stentor_grpc::{Audit, Method, framing};
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -31,12 +31,12 @@ use crate::rpc::history::HistoryRequest;
 pub(super) struct Selection {
     reads: bool,
     /// Ranges of the keys to record; none for all keys.
-    prefixes: Vec<KeyRange>,
+    prefixes: Vec<KeyInterval>,
 }
 
 impl Selection {
     pub(super) fn new(config: &AuditConfig) -> Selection {
-        Selection { reads: config.reads, prefixes: config.prefixes.iter().cloned().map(KeyRange::prefix).collect() }
+        Selection { reads: config.reads, prefixes: config.prefixes.iter().cloned().map(KeyInterval::prefix).collect() }
     }
 
     /// Returns whether calls of a method may be recorded although they are not refused.
@@ -80,7 +80,7 @@ impl Access {
 #[derive(Debug, Default)]
 pub(super) struct Details {
     /// Accessed keys. In a transaction, those of the branch that was executed, if it is known.
-    operations: Vec<(Access, KeyRange)>,
+    operations: Vec<(Access, KeyInterval)>,
     /// True if the request changes nothing, although other requests of its method do.
     pub(super) only_reads: bool,
     facts: Line<'static>,
@@ -226,12 +226,12 @@ impl Details {
                 self.facts.text("role", name);
                 let kind = permission.perm_type().as_str_name().to_ascii_lowercase();
                 self.facts.text("permission", kind);
-                self.facts.keys("keys", &[KeyRange::from_wire(permission.key, permission.range_end)]);
+                self.facts.keys("keys", &[KeyInterval::from_wire(permission.key, permission.range_end)]);
             }
             "RoleRevokePermission" => {
                 let request = decode!(AuthRoleRevokePermissionRequest);
                 self.facts.text("role", request.role);
-                self.facts.keys("keys", &[KeyRange::from_wire(request.key, request.range_end)]);
+                self.facts.keys("keys", &[KeyInterval::from_wire(request.key, request.range_end)]);
             }
             // The requests of all other methods have nothing to record.
             _ => {}
@@ -251,16 +251,16 @@ impl Details {
     }
 
     fn key(&mut self, access: Access, key: Bytes) {
-        self.operations.push((access, KeyRange::key(key)));
+        self.operations.push((access, KeyInterval::key(key)));
     }
 
     fn range(&mut self, access: Access, key: Bytes, range_end: Bytes) {
-        self.operations.push((access, KeyRange::from_wire(key, range_end)));
+        self.operations.push((access, KeyInterval::from_wire(key, range_end)));
     }
 
     /// Adds the keys of all clients that wait for a lock or an election.
     fn queue(&mut self, access: Access, name: &[u8]) {
-        self.operations.push((access, KeyRange::prefix([name, b"/"].concat())));
+        self.operations.push((access, KeyInterval::prefix([name, b"/"].concat())));
     }
 
     fn history(&mut self, request: impl HistoryRequest) {
@@ -367,7 +367,8 @@ mod tests {
 
     #[test]
     fn changes_of_accounts_name_the_account_but_not_its_password() {
-        let (name, password) = ("alice".to_owned(), "secret".to_owned());
+        let name = "alice".to_owned();
+        let password = "secret".to_owned();
         let add = AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
         assert_eq!(described("UserAdd", &add, None), json!({"account": "alice"}));
         let login = AuthenticateRequest { name: name.clone(), password: password.clone() };

@@ -16,7 +16,7 @@ use prost::Message as _;
 use stentor_dataplane::WatchAudit;
 use stentor_grpc::{Handling, framing};
 use stentor_proto::etcdserverpb::RangeRequest;
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyInterval};
 use stentor_relay::requests::Requests;
 use stentor_transport::interrupted;
 use tonic::{Code, Status};
@@ -64,7 +64,8 @@ pub(super) async fn record(
     }
     // The result is read here. A client that takes no data could otherwise put off its record forever.
     let (parts, body) = response.into_parts();
-    let (mut start, mut rest) = (Vec::new(), futures::StreamExt::fuse(BodyStream::new(body)));
+    let mut start = Vec::new();
+    let mut rest = futures::StreamExt::fuse(BodyStream::new(body));
     while call.entry.is_some()
         && let Some(frame) = rest.next().await
     {
@@ -168,17 +169,19 @@ impl Watchers {
 }
 
 impl WatchAudit for Watchers {
-    fn checked(&self, range: &KeyRange, result: &Result<(), EtcdError>) {
+    fn checked(&self, range: &KeyInterval, result: &Result<(), EtcdError>) {
         let outcome = match result {
             Ok(()) if range.is_empty() || !self.recorder.selection.has_method(self.call.method) => return,
             Ok(()) => Outcome::Answered(Answer::default()),
             Err(refusal) => Outcome::failed(&(*refusal).into()),
         };
         // A copy, since the range may refer to a much larger request.
-        let ((key, range_end), mut request) = (range.to_wire(), Vec::new());
+        let (key, range_end) = range.to_wire();
+        let mut request = Vec::new();
         // A vector takes all data.
         let _ = framing::append(&mut request, |to| RangeRequest { key, range_end, ..Default::default() }.encode(to));
-        let (time, request) = (jiff::Timestamp::now(), request.into());
+        let time = jiff::Timestamp::now();
+        let request = request.into();
         self.recorder.record(Box::new(Entry { time, request, was_served: true, outcome, ..self.call.clone() }));
     }
 }

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use jiff::Timestamp;
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use sha2::{Digest as _, Sha256};
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 
 /// Maximum length of a key or text in bytes. A longer one is cut, and ends with its [`hash`].
 const TEXT_BYTES: usize = 1 << 10;
@@ -96,7 +96,7 @@ impl<'a> Line<'a> {
     }
 
     /// Adds each of these ranges once, unless there are none.
-    pub(super) fn keys<'k>(&mut self, name: &'static str, ranges: impl IntoIterator<Item = &'k KeyRange>) {
+    pub(super) fn keys<'k>(&mut self, name: &'static str, ranges: impl IntoIterator<Item = &'k KeyInterval>) {
         let mut seen = HashSet::new();
         let keys: Vec<_> = ranges.into_iter().filter(|range| seen.insert(*range)).map(|new| self.range(new)).collect();
         if !keys.is_empty() {
@@ -112,15 +112,15 @@ impl<'a> Line<'a> {
         line
     }
 
-    fn range(&mut self, range: &KeyRange) -> Keys {
+    fn range(&mut self, range: &KeyInterval) -> Keys {
         let (start, end) = range.to_wire();
         if end.is_empty() {
             return Keys::Key(self.key(&start));
         }
-        if *range == KeyRange::all() {
+        if *range == KeyInterval::all() {
             return Keys::Prefix(String::new());
         }
-        if *range == KeyRange::prefix(start.clone()) {
+        if *range == KeyInterval::prefix(start.clone()) {
             return Keys::Prefix(self.key(&start));
         }
         let is_open = end[..] == *b"\0";
@@ -235,11 +235,11 @@ mod tests {
     fn each_kind_of_range_has_its_form() {
         let mut line = Line::new(Timestamp::UNIX_EPOCH);
         let ranges = [
-            KeyRange::key("a"),
-            KeyRange::prefix("a/"),
-            KeyRange::prefix(""),
-            KeyRange::interval("a", "c"),
-            KeyRange::from_key("a"),
+            KeyInterval::key("a"),
+            KeyInterval::prefix("a/"),
+            KeyInterval::prefix(""),
+            KeyInterval::interval("a", "c"),
+            KeyInterval::from_key("a"),
         ];
         line.keys("read", &ranges);
         line.keys("put", []);
@@ -249,7 +249,8 @@ mod tests {
 
     #[test]
     fn long_texts_are_cut_between_characters() {
-        let (mut line, long) = (Line::default(), "x".to_owned() + &"\u{fc}".repeat(TEXT_BYTES));
+        let mut line = Line::default();
+        let long = "x".to_owned() + &"\u{fc}".repeat(TEXT_BYTES);
         line.text("x", long.as_str());
         let want = long[..TEXT_BYTES - 1].to_owned() + &hash(long.as_bytes());
         assert_eq!(written(&line), json!({"x": want, "truncated": true}));

@@ -83,7 +83,8 @@ impl AuditLog {
         let recorder = self.recorder.clone();
         interceptor.on_refusal(move |call, status| {
             if let Some(method) = audited(call.path) {
-                let (user, outcome) = (stentor_dataplane::user(&accounts, call), Outcome::failed(status));
+                let user = stentor_dataplane::user(&accounts, call);
+                let outcome = Outcome::failed(status);
                 recorder.record(Box::new(Entry { user, outcome, ..Entry::new(method, call.extensions, None) }));
             }
         })

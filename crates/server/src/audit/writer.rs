@@ -50,7 +50,8 @@ impl Writer {
     pub(super) fn run(mut self) {
         let recorder = self.recorder.clone();
         let Recorder { queue, selection } = &*recorder;
-        let (mut minute, mut hour) = (Instant::now(), Instant::now());
+        let mut minute = Instant::now();
+        let mut hour = Instant::now();
         loop {
             let (batch, is_last) = queue.take();
             if batch.reopen {
@@ -107,7 +108,8 @@ impl Writer {
     /// are too many, tries again until the log is closed.
     fn write(&mut self) {
         let recorder = self.recorder.clone();
-        let (queue, mut busy_since) = (&recorder.queue, Instant::now());
+        let queue = &recorder.queue;
+        let mut busy_since = Instant::now();
         while !self.chunks.is_empty() {
             queue.set_disk(Disk { busy_since: Some(busy_since), has_failed: self.retry_at.is_some() });
             if self.retry_at.is_some_and(|time| Instant::now() < time) {

@@ -17,7 +17,8 @@ pub(crate) enum Asked {
 /// for booleans. If a flag is repeated, the last value is used.
 pub(crate) fn read_args(args: &[String], values: &mut Values) -> Result<Asked, ConfigError> {
     let mut rest = args.iter();
-    let (mut version, mut check) = (false, false);
+    let mut version = false;
+    let mut check = false;
     while let Some(arg) = rest.next() {
         let Some(body) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
             return Err(not_a_flag(arg));

@@ -50,7 +50,8 @@ fn relax(values: &mut Values, warnings: &mut Vec<String>) {
     let has_tls = values.has("peer-cert-file") || values.bool("peer-auto-tls");
     let is_usable = |url: &&str| Url::parse_peer(url).is_ok_and(|url| has_tls || !url.is_secure());
     let name = values.text("name").to_owned();
-    let (cluster, advertised) = (values.take(CLUSTER).unwrap_or_default(), values.take(OWN_URLS));
+    let cluster = values.take(CLUSTER).unwrap_or_default();
+    let advertised = values.take(OWN_URLS);
     let listed = || list(&cluster).filter_map(|item| item.split_once('=')).filter(|(_, url)| is_usable(url));
     let listed_own = || listed().filter(|(member, _)| *member == name).map(|(_, url)| url);
     let is_same = |a: &str, b: &str| is_same_address(&Url::parse_peer(a).ok()?, &Url::parse_peer(b).ok()?);
@@ -66,7 +67,8 @@ fn relax(values: &mut Values, warnings: &mut Vec<String>) {
         own.push(values.text(OWN_URLS));
     }
     let own = own.into_iter().map(|url| (name.as_str(), url));
-    let (mut urls, mut entries) = (Vec::new(), Vec::new());
+    let mut urls = Vec::new();
+    let mut entries = Vec::new();
     for (member, url) in own.chain(listed().filter(|(member, _)| *member != name)) {
         if !urls.contains(&url.trim_end_matches('/')) {
             urls.push(url.trim_end_matches('/'));

@@ -52,8 +52,8 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         initial_advertise_peer_urls: initial_cluster.get(&name).cloned().unwrap_or_default(),
         initial_cluster,
         initial_cluster_token: values.text("initial-cluster-token").to_owned(),
-        cluster_id: id(values, "stentor-cluster-id")?,
-        member_id: id(values, "stentor-member-id")?,
+        cluster_id: id(values, "cluster-id")?,
+        member_id: id(values, "member-id")?,
         force_new_cluster: values.bool("force-new-cluster"),
         supported_version: stentor_state::version::SUPPORTED,
         strict_reconfig_check: values.bool("strict-reconfig-check"),
@@ -62,15 +62,15 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         heartbeat_interval: Duration::from_millis(values.uint("heartbeat-interval")),
         snapshot_count: values.uint("snapshot-count"),
         snapshot_catchup_entries: values.uint("snapshot-catchup-entries"),
-        keeps_log: values.bool("stentor-keep-log"),
+        keeps_log: values.bool("keep-log"),
         quota: match values.text("quota-backend-bytes").parse::<i64>().unwrap_or(0) {
             0 => Quota::Bytes(DEFAULT_QUOTA_BYTES),
             bytes => u64::try_from(bytes).map_or(Quota::Unlimited, Quota::Bytes),
         },
         max_txn_ops: bounded(values, "max-txn-ops")?,
         max_request_bytes: bounded(values, "max-request-bytes")?,
-        max_answer_bytes: memory_size(values, "stentor-max-answer-bytes", memory::ANSWERS)? as u64,
-        cache_bytes: memory_size(values, "stentor-cache-bytes", memory::CACHES)?,
+        max_answer_bytes: memory_size(values, "max-answer-bytes", memory::ANSWERS)? as u64,
+        cache_bytes: memory_size(values, "cache-bytes", memory::CACHES)?,
         auto_compaction: auto_compaction(values)?,
         history_retention: history_retention(values)?,
         records_users: audit.is_some(),
@@ -98,7 +98,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         peer_tls,
         listen_peer_urls,
         listens_for_peers: values.is_given("listen-peer-urls"),
-        learner_serves: values.bool("stentor-learner-serves"),
+        learner_serves: values.bool("learner-serves"),
         initial_cluster_state: choice(
             values,
             "initial-cluster-state",
@@ -109,19 +109,19 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
             ],
         )?,
         wait_cluster_ready_timeout: values.duration("experimental-wait-cluster-ready-timeout"),
-        max_buffer_bytes: memory_size(values, "stentor-max-buffer-bytes", memory::BUFFERS)?,
+        max_buffer_bytes: memory_size(values, "max-buffer-bytes", memory::BUFFERS)?,
         max_concurrent_streams: bounded(values, "max-concurrent-streams")?,
         keepalive: keepalive(values),
         snapshots,
         prefix_metrics: Some(values.text("prefix-metrics").to_owned()).filter(|prefix| !prefix.is_empty()),
         watch_progress_notify_interval: progress_interval(values, warnings),
-        slow_watcher_time: values.duration("stentor-slow-watcher-time"),
+        slow_watcher_time: values.duration("slow-watcher-time"),
         warning_unary_request_duration: values.duration("warning-unary-request-duration"),
         metrics: choice(values, "metrics", &[("basic", MetricsLevel::Basic), ("extensive", MetricsLevel::Extensive)])?,
         log: LogConfig::default(),
         audit,
-        read_only_after_disk_failure: values.bool("stentor-read-only-after-disk-failure"),
-        auto_repair: values.bool("stentor-auto-repair"),
+        read_only_after_disk_failure: values.bool("read-only-after-disk-failure"),
+        auto_repair: values.bool("auto-repair"),
         relay: None,
         journal: None,
     })
@@ -135,7 +135,8 @@ pub(super) fn directories(values: &Values) -> (PathBuf, PathBuf) {
 }
 
 fn history_retention(values: &Values) -> Result<Option<Retention>, ConfigError> {
-    let (age, quota_bytes) = (values.duration("history-retention"), values.uint("history-quota-bytes"));
+    let age = values.duration("history-retention");
+    let quota_bytes = values.uint("history-quota-bytes");
     if !age.is_zero() && quota_bytes == 0 {
         return Err(usage!("--history-quota-bytes must be above 0"));
     }

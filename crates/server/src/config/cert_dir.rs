@@ -1,4 +1,4 @@
-//! `--stentor-cert-dir`: mutual TLS from one directory, and the settings that follow from its certificate. With it,
+//! `--cert-dir`: mutual TLS from one directory, and the settings that follow from its certificate. With it,
 //! all members can have the same configuration file.
 
 use std::collections::BTreeSet;
@@ -19,9 +19,9 @@ const EVERYWHERE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// Sets the flags that follow from `--stentor-cert-dir`, unless they are given.
+/// Sets the flags that follow from `--cert-dir`, unless they are given.
 pub(super) fn derive(values: &mut Values, is_relay: bool) -> Result<(), ConfigError> {
-    let Some(directory) = values.path("stentor-cert-dir") else { return Ok(()) };
+    let Some(directory) = values.path("cert-dir") else { return Ok(()) };
     for side in ["", "peer-"] {
         for (flag, file) in [("cert-file", "tls.crt"), ("key-file", "tls.key"), ("trusted-ca-file", "ca.crt")] {
             fill(values, &format!("{side}{flag}"), &directory.join(file).to_string_lossy());
@@ -43,19 +43,19 @@ fn fill(values: &mut Values, name: &str, text: &str) {
 
 #[cfg(feature = "tls")]
 fn certified_hosts(file: &Path) -> Result<Vec<String>, ConfigError> {
-    stentor_transport::tls::certified_hosts(file).map_err(|error| refused!("--stentor-cert-dir: {error}"))
+    stentor_transport::tls::certified_hosts(file).map_err(|error| refused!("--cert-dir: {error}"))
 }
 
 #[cfg(not(feature = "tls"))]
 fn certified_hosts(_: &Path) -> Result<Vec<String>, ConfigError> {
-    Err(refused!("--stentor-cert-dir: this server was built without the feature `tls`"))
+    Err(refused!("--cert-dir: this server was built without the feature `tls`"))
 }
 
 /// Sets the name and the URLs of a member whose certificate names these hosts.
 fn derive_urls(values: &mut Values, hosts: &[String], is_relay: bool) -> Result<(), ConfigError> {
     let Some(first_host) = hosts.iter().find(|host| !is_shared(host) && !host.contains('*')).or(hosts.first()) else {
         return Err(refused!(
-            "--stentor-cert-dir: the certificate names no host: use the directory of a member, not that of a client"
+            "--cert-dir: the certificate names no host: use the directory of a member, not that of a client"
         ));
     };
     let cluster = values.members();
@@ -69,7 +69,7 @@ fn derive_urls(values: &mut Values, hosts: &[String], is_relay: bool) -> Result<
 
     let peers = values.peer_urls("initial-advertise-peer-urls")?;
     if let Some(url) = peers.iter().find(|url| !url.is_secure() && !values.is_given("listen-peer-urls")) {
-        return Err(refused!("--stentor-cert-dir: members use TLS, so the peer URL {url} must begin with https://"));
+        return Err(refused!("--cert-dir: members use TLS, so the peer URL {url} must begin with https://"));
     }
     let ports: BTreeSet<_> = peers.iter().map(Url::port).collect();
     let listen: Vec<_> = ports.into_iter().map(|port| https("0.0.0.0", port)).collect();
@@ -94,12 +94,12 @@ fn own_name<'a>(cluster: &'a [(String, Url)], hosts: &[String]) -> Result<&'a st
     match Vec::from_iter(names).as_slice() {
         [name] => Ok(*name),
         [] => Err(refused!(
-            "--stentor-cert-dir: the certificate is for {}, but no URL in --initial-cluster has one of these hosts: \
+            "--cert-dir: the certificate is for {}, but no URL in --initial-cluster has one of these hosts: \
              correct the URL of this member, or use its own certificate",
             hosts.join(", ")
         )),
         names => Err(refused!(
-            "--stentor-cert-dir: the certificate fits several members of --initial-cluster ({}): set --name to one of them",
+            "--cert-dir: the certificate fits several members of --initial-cluster ({}): set --name to one of them",
             names.join(", ")
         )),
     }
@@ -138,7 +138,7 @@ mod tests {
     fn load(hosts: &[&str], flags: &[&str]) -> Result<Config, ConfigError> {
         let directory = tempfile::tempdir().unwrap();
         Authority::new().sign(MEMBER_NAME, &[hosts, &EVERYWHERE].concat()).write(directory.path(), "tls");
-        let flag = format!("--stentor-cert-dir={}", directory.path().display());
+        let flag = format!("--cert-dir={}", directory.path().display());
         let (config, warnings) = run(&[flags, &[flag.as_str()]].concat(), &[])?;
         assert_eq!(warnings, Vec::<String>::new());
         Ok(config)

@@ -29,7 +29,8 @@ Fill the quota, find the cause, and free the space:
 
 /// Reads the arguments after `demo`.
 pub(super) fn read(args: &[String]) -> Result<Command, ConfigError> {
-    let (mut args, mut listen) = (args.iter(), None);
+    let mut args = args.iter();
+    let mut listen = None;
     while let Some(arg) = args.next() {
         let (name, inline) = arg.split_once('=').map_or((arg.as_str(), None), |(name, value)| (name, Some(value)));
         match name {

@@ -40,7 +40,8 @@ impl Embedding {
     }
 
     fn build(&self, peer_address: Option<SocketAddr>) -> Result<(Config, Vec<String>), ConfigError> {
-        let (mut values, mut warnings) = (Values::embedded(), Vec::new());
+        let mut values = Values::embedded();
+        let mut warnings = Vec::new();
         self.read_flags(&mut values)?;
         let path = values.text("config-file").to_owned();
         if !path.is_empty() {
@@ -126,7 +127,7 @@ fn use_peer_socket(values: &mut Values, address: SocketAddr) -> Result<(), Confi
     if values.is_given("listen-peer-urls") {
         return Err(usage!("`peer_listener` and --listen-peer-urls can't be combined: remove one of them"));
     }
-    let is_secure = values.has("stentor-cert-dir") || own_peer_urls(values).starts_with("https://");
+    let is_secure = values.has("cert-dir") || own_peer_urls(values).starts_with("https://");
     values.derive("listen-peer-urls", &format!("{}://{address}", if is_secure { "https" } else { "http" }));
     Ok(())
 }
@@ -216,7 +217,7 @@ mod tests {
     fn embedded_settings_with_an_effect_are_not_reported() {
         let needed = "--cert-file=c --key-file=k --trusted-ca-file=a --listen-client-urls=https://127.0.0.1:1 \
                       --peer-cert-file=c --peer-key-file=k --peer-trusted-ca-file=a --listen-peer-urls=https://127.0.0.1:2 \
-                      --audit-log=l --enable-log-rotation --stentor-snapshot-dir=s";
+                      --audit-log=l --enable-log-rotation --snapshot-dir=s";
         let mut reported = Vec::new();
         let of_members = sections().filter(|(title, _)| !title.contains("PostgreSQL") && !title.contains("Relays"));
         for flag in of_members.flat_map(|(_, flags)| *flags).filter(|flag| flag.effect == Effect::Acts) {

@@ -77,7 +77,8 @@ pub(crate) fn text() -> String {
 
 /// Wraps a description.
 fn indented(text: &str) -> String {
-    let (mut lines, mut length) = (String::new(), WIDTH);
+    let mut lines = String::new();
+    let mut length = WIDTH;
     for word in text.split(' ') {
         if length + 1 + word.len() > WIDTH {
             lines.push_str(INDENT);

@@ -132,11 +132,11 @@ fn needs_raft(flag: &str) -> bool {
         "listen-peer-urls",
         "max-learners",
         "snapshot-catchup-entries",
-        "stentor-auto-repair",
-        "stentor-keep-log",
-        "stentor-learner-serves",
-        "stentor-member-id",
-        "stentor-read-only-after-disk-failure",
+        "auto-repair",
+        "keep-log",
+        "learner-serves",
+        "member-id",
+        "read-only-after-disk-failure",
         "strict-reconfig-check",
         "wal-dir",
     ];
@@ -181,7 +181,8 @@ pub(super) fn journal(values: &Values, variables: Variables<'_>, mut config: Con
             "--journal-cluster must consist of 1 to {MAX_NAME_BYTES} letters, digits and the characters - _ . /"
         ));
     }
-    let (place, is_temporary) = (place(values, variables)?, !values.has("data-dir"));
+    let place = place(values, variables)?;
+    let is_temporary = !values.has("data-dir");
     config.use_journal(JournalConfig { cluster: cluster.to_owned(), is_temporary, place });
     Ok(config)
 }

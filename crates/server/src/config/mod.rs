@@ -332,7 +332,9 @@ fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, Con
     }
     let is_command = |first: &String| ["relay", "salvage", "journal"].contains(&first.as_str());
     let command = if args.first().is_some_and(is_command) { args.remove(0) } else { String::new() };
-    let (is_relay, is_salvage, is_journal) = (command == "relay", command == "salvage", command == "journal");
+    let is_relay = command == "relay";
+    let is_salvage = command == "salvage";
+    let is_journal = command == "journal";
     let verb = args.first().is_some_and(|verb| is_journal && !verb.starts_with('-')).then(|| args.remove(0));
     // This is no flag of the server, so that neither a variable nor a file can set it.
     let is_forced = (is_salvage || verb.as_deref() == Some("delete"))

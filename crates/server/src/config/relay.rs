@@ -102,7 +102,7 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
         None => {
             config.keep_in_memory();
             config.node.snapshot_catchup_entries = 1;
-            if values.uint("stentor-cache-bytes") == 0 {
+            if values.uint("cache-bytes") == 0 {
                 config.node.cache_bytes = config.node.cache_bytes.min(CACHE_BYTES_IN_MEMORY);
             }
         }

@@ -5,7 +5,8 @@ const HIDDEN: &str = "***";
 /// Replaces what looks like a password in a URL or after `password=`. In doubt, it hides too much.
 pub(super) fn hide(text: &str) -> String {
     let text = hide_in_url(text).unwrap_or_else(|| text.to_owned());
-    let (mut shown, mut rest) = (String::new(), &*text);
+    let mut shown = String::new();
+    let mut rest = &*text;
     while let Some((before, after)) = rest.split_once("password") {
         shown = format!("{shown}{before}password");
         rest = after;

@@ -1,4 +1,4 @@
-//! Settings of scheduled snapshots: the `--stentor-snapshot-` flags.
+//! Settings of scheduled snapshots: `--snapshot-dir`, `--snapshot-interval` and `--snapshot-retention`.
 
 use std::num::NonZeroUsize;
 use std::path::{Component, Path, PathBuf};
@@ -26,26 +26,26 @@ pub(super) fn snapshots(
     data_dir: &Path,
     wal_dir: &Path,
 ) -> Result<Option<SnapshotConfig>, ConfigError> {
-    let Some(directory) = values.path("stentor-snapshot-dir") else {
+    let Some(directory) = values.path("snapshot-dir") else {
         let is_changed = |flag: &&str| values.text(flag) != super::flags::default(flag);
-        return match ["stentor-snapshot-interval", "stentor-snapshot-retention"].into_iter().find(is_changed) {
-            Some(flag) => Err(usage!("--{flag} needs --stentor-snapshot-dir")),
+        return match ["snapshot-interval", "snapshot-retention"].into_iter().find(is_changed) {
+            Some(flag) => Err(usage!("--{flag} needs --snapshot-dir")),
             None => Ok(None),
         };
     };
     for (flag, data) in [("data-dir", data_dir), ("wal-dir", wal_dir)] {
         if resolve(&directory).starts_with(resolve(data)) {
             return Err(usage!(
-                "--stentor-snapshot-dir is inside --{flag}, so the snapshots would be lost with the data: choose \
+                "--snapshot-dir is inside --{flag}, so the snapshots would be lost with the data: choose \
                  another directory"
             ));
         }
     }
-    let interval = values.duration("stentor-snapshot-interval");
+    let interval = values.duration("snapshot-interval");
     if interval.is_zero() || interval.subsec_nanos() != 0 {
-        return Err(usage!("--stentor-snapshot-interval must be a whole number of seconds above 0, such as 1d or 30m"));
+        return Err(usage!("--snapshot-interval must be a whole number of seconds above 0, such as 1d or 30m"));
     }
-    let retention = usize::try_from(values.uint("stentor-snapshot-retention")).ok().and_then(NonZeroUsize::new);
+    let retention = usize::try_from(values.uint("snapshot-retention")).ok().and_then(NonZeroUsize::new);
     Ok(Some(SnapshotConfig { directory, interval, retention }))
 }
 
@@ -68,17 +68,17 @@ mod tests {
     use super::super::tests::{error, ok};
     use super::*;
 
-    const DIRECTORY: &str = "--stentor-snapshot-dir=backups";
+    const DIRECTORY: &str = "--snapshot-dir=backups";
 
     #[test]
     fn snapshots_need_a_directory_and_are_daily_by_default() {
         assert_eq!(ok(&[]).snapshots, None);
         let SnapshotConfig { interval, retention, .. } = ok(&[DIRECTORY]).snapshots.unwrap();
         assert_eq!((interval.as_secs(), retention), (86_400, NonZeroUsize::new(7)));
-        assert_eq!(ok(&[DIRECTORY, "--stentor-snapshot-retention=0"]).snapshots.unwrap().retention, None);
-        assert!(error(&["--stentor-snapshot-interval=1h"]).to_string().contains("needs --stentor-snapshot-dir"));
+        assert_eq!(ok(&[DIRECTORY, "--snapshot-retention=0"]).snapshots.unwrap().retention, None);
+        assert!(error(&["--snapshot-interval=1h"]).to_string().contains("needs --snapshot-dir"));
         for interval in ["0", "-1h", "1500ms"] {
-            let refused = error(&[DIRECTORY, &format!("--stentor-snapshot-interval={interval}")]);
+            let refused = error(&[DIRECTORY, &format!("--snapshot-interval={interval}")]);
             assert!(refused.to_string().contains("whole number of seconds"), "{refused}");
         }
     }
@@ -90,11 +90,11 @@ mod tests {
         let flag = |name: &str, path: &str| format!("--{name}={}/{path}", folder.path().display());
         for data in ["data-dir", "wal-dir"] {
             for inside in ["data", "data/backups", "link/data/backups", "missing/../data/backups"] {
-                let refused = error(&[&flag(data, "data"), &flag("stentor-snapshot-dir", inside)]);
+                let refused = error(&[&flag(data, "data"), &flag("snapshot-dir", inside)]);
                 assert!(refused.to_string().contains(&format!("inside --{data}")), "{refused}");
             }
             for outside in ["", "data.backups", "data/../backups"] {
-                ok(&[&flag(data, "data"), &flag("stentor-snapshot-dir", outside)]);
+                ok(&[&flag(data, "data"), &flag("snapshot-dir", outside)]);
             }
         }
     }

@@ -155,7 +155,7 @@ fn unparsable_arguments_exit_with_status_2() {
         (&["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"], "number of revisions"),
         (&["--auto-compaction-mode=never"], "periodic nor revision"),
         (&["--feature-gates=NoSuch=maybe"], "NoSuch"),
-        (&["--stentor-cluster-id=0"], "id"),
+        (&["--cluster-id=0"], "id"),
         (&["--config-file=/no/such/file"], "/no/such/file"),
     ] {
         let error = error(args);
@@ -369,8 +369,8 @@ fn misspelled_flags_get_a_suggestion() {
     assert!(warnings[2].ends_with("; did you mean STENTOR_CACHE_BYTES?"), "{warnings:?}");
     let (_, warnings) = run_file("data-dri: a", &[], &[]).unwrap();
     assert!(warnings[0].ends_with("; did you mean data-dir?"), "{warnings:?}");
-    let error = run_file("stentor-cert-dri: a", &[], &[]).unwrap_err().to_string();
-    assert!(error.ends_with("; did you mean stentor-cert-dir?"), "{error}");
+    let error = run_file("cert-dri: a", &[], &[]).unwrap_err().to_string();
+    assert!(error.ends_with("; did you mean cert-dir?"), "{error}");
 }
 
 #[test]

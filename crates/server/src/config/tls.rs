@@ -288,7 +288,8 @@ mod tests {
                     client-cert-auth: true\n  allowed-cn: [m]\n  skip-client-san-verification: true\n";
         let (config, warnings) = run_file(text, &[], &[]).unwrap();
         assert_eq!(warnings, Vec::<String>::new());
-        let (clients, peers) = (config.client_tls.unwrap(), config.peer_tls.unwrap());
+        let clients = config.client_tls.unwrap();
+        let peers = config.peer_tls.unwrap();
         assert_eq!(clients.certificate, OwnCertificate::Files(files("c", "k")));
         assert_eq!(clients.allowed, Allowed::Hosts(vec!["a".into(), "b".into()]));
         assert_eq!(clients.protocols, Protocols { tls12: vec![], tls13: true });

@@ -168,7 +168,8 @@ fn normalize(kind: Kind, text: &str) -> Result<String, &'static str> {
     let unsigned = parse_integer(text).and_then(|number| u64::try_from(number).ok()).map(|number| number.to_string());
     let size = parse_size(text).ok().map(|bytes| bytes.to_string());
     let whole = |unit: Duration| {
-        let (nanos, unit) = (stentor_proto::parse_duration(text).ok()?.as_nanos(), unit.as_nanos());
+        let nanos = stentor_proto::parse_duration(text).ok()?.as_nanos();
+        let unit = unit.as_nanos();
         (nanos % unit == 0).then(|| (nanos / unit).to_string())
     };
     match kind {

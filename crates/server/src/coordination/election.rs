@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::v3electionpb::LeaderKey;
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::queue::Queue;
 use super::store::{self, Store};
@@ -61,12 +61,14 @@ impl Coordination {
     ///
     /// A slow observer misses nothing unless history is compacted. It then continues with the current leader.
     pub(crate) fn observe(&self, name: &[u8]) -> impl Stream<Item = Result<Leader, Error>> + Send + use<> {
-        let (store, queue) = (self.store.clone(), Queue::named(name));
+        let store = self.store.clone();
+        let queue = Queue::named(name);
         try_stream! {
-            let (mut ended_at, mut last) = (None, None);
+            let mut ended_at = None;
+            let mut last = None;
             loop {
                 let (leader, at) = find_leader(&store, &queue, ended_at.take()).await?;
-                let key = KeyRange::key(leader.key.clone());
+                let key = KeyInterval::key(leader.key.clone());
                 // This may be the same leader as before, after a compaction.
                 let version = Some((leader.key.clone(), leader.mod_revision));
                 if version != last {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use stentor_mvcc::LeaseId;
 use stentor_proto::etcdserverpb::TxnRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 use stentor_state::Caller;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -81,7 +81,8 @@ impl Place {
         };
         let name = queue.key_of(lease);
         let key = OwnKey { store: store.clone(), name: name.clone(), lease, owns_lease, owned_at: None };
-        let (created, written) = (Revision::ZERO, Revision::ZERO);
+        let created = Revision::ZERO;
+        let written = Revision::ZERO;
         let mut place = Place { key, created, written, background, is_kept: false };
         let put = store::put(&name, value, Some(lease));
         let is_new = store::created_at(&name, Revision::ZERO);
@@ -129,10 +130,11 @@ impl Place {
             if keys.created(name) != Some(self.created) {
                 return Ok(None);
             }
-            let (seen, created) = (keys.revision(), self.created);
+            let seen = keys.revision();
+            let created = self.created;
             let predecessor = store.search(keys, move |keys| predecessor(keys, created)).await??;
             let Some(predecessor) = predecessor else { return Ok(Some(seen)) };
-            let either = [&KeyRange::key(predecessor), &KeyRange::key(name.clone())];
+            let either = [&KeyInterval::key(predecessor), &KeyInterval::key(name.clone())];
             // If some changes are missing, the keys have to be read again as well.
             let _ = store.changes(&either, seen, Some(FilterType::Noput)).next().await;
             keys = store.read_patiently(queue.keys()).await?;

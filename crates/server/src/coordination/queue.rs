@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use stentor_mvcc::LeaseId;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::Error;
 use super::store::Keys;
@@ -10,17 +10,17 @@ use super::store::Keys;
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
     prefix: Bytes,
-    keys: KeyRange,
+    keys: KeyInterval,
 }
 
 impl Queue {
     pub(super) fn named(name: &[u8]) -> Queue {
         let prefix = Bytes::from([name, b"/"].concat());
-        Queue { keys: KeyRange::prefix(prefix.clone()), prefix }
+        Queue { keys: KeyInterval::prefix(prefix.clone()), prefix }
     }
 
     /// Returns the range that contains exactly the keys of the queue.
-    pub(super) fn keys(&self) -> &KeyRange {
+    pub(super) fn keys(&self) -> &KeyInterval {
         &self.keys
     }
 

@@ -16,7 +16,7 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 use stentor_state::{Answer, Caller, View, auth};
 use stentor_watch::{Hub, StreamOptions, WatchStream};
 use tokio::time::sleep;
@@ -66,23 +66,23 @@ impl Store {
     }
 
     /// Reads the keys of a range as this member has them, which may lag behind the cluster.
-    pub(super) fn applied(&self, range: &KeyRange) -> Result<Keys, Error> {
+    pub(super) fn applied(&self, range: &KeyInterval) -> Result<Keys, Error> {
         self.permitted(self.local.view(), range)
     }
 
     /// Reads the keys of a range, with all writes that were acknowledged before this call.
-    pub(super) async fn read(&self, range: &KeyRange) -> Result<Keys, Error> {
+    pub(super) async fn read(&self, range: &KeyInterval) -> Result<Keys, Error> {
         self.permitted(self.reads.read(Consistency::Linearizable).await?, range)
     }
 
-    fn permitted(&self, view: View, range: &KeyRange) -> Result<Keys, Error> {
+    fn permitted(&self, view: View, range: &KeyInterval) -> Result<Keys, Error> {
         // Reading a range needs the same permission as watching it.
         view.authorize(&self.caller, &auth::Request::Watch(range))?;
         Ok(Keys { view, range: range.clone() })
     }
 
     /// Like [`Store::read`], but waits until there is a leader, however long that takes.
-    pub(super) async fn read_patiently(&self, range: &KeyRange) -> Result<Keys, Error> {
+    pub(super) async fn read_patiently(&self, range: &KeyInterval) -> Result<Keys, Error> {
         loop {
             match self.read(range).await {
                 Err(error) if error.is_transient() => sleep(RETRY).await,
@@ -156,7 +156,7 @@ impl Store {
     }
 
     /// Watches the changes after a revision, in order, of all keys in `ranges`. Skips changes of the kind `without`.
-    pub(super) fn changes(&self, ranges: &[&KeyRange], after: Revision, without: Option<FilterType>) -> Changes {
+    pub(super) fn changes(&self, ranges: &[&KeyInterval], after: Revision, without: Option<FilterType>) -> Changes {
         let label = StreamLabel {
             opened_unix_ms: (self.local.environment.wall_unix_ms)(),
             user_agent: "Lock or Election call".to_owned(),
@@ -195,7 +195,7 @@ pub(super) struct Outcome {
 /// The keys of a range at one revision. Compaction keeps them while this exists, so it shouldn't be held while waiting.
 pub(super) struct Keys {
     view: View,
-    range: KeyRange,
+    range: KeyInterval,
 }
 
 impl Keys {

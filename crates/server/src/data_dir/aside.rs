@@ -42,7 +42,8 @@ pub(super) fn is_any_open(path: &Path) -> io::Result<bool> {
 /// Moves the data of a member aside, and replaces its file `member` by `next`. Other files, such as certificates, stay.
 /// Returns the folder, unless there was nothing to move.
 pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Result<Option<PathBuf>> {
-    let (moving, moving_log) = (path.join(MOVING), log.join(MOVING));
+    let moving = path.join(MOVING);
+    let moving_log = log.join(MOVING);
     let parts = parts(path)?;
     let mut log_files = names(log)?;
     log_files.retain(|name| log::is_log_file(name));
@@ -128,7 +129,8 @@ mod tests {
         let moved = ["history", "log", log::NOTE, MEMBER_FILE, "store", "store.present", "store.received.1"];
         for done in 0..=4 {
             let folder = tempfile::tempdir().unwrap();
-            let (path, log) = (&folder.path().join("data"), &folder.path().join("wal"));
+            let path = &folder.path().join("data");
+            let log = &folder.path().join("wal");
             fs::create_dir(path).unwrap();
             fill(path, log);
             fs::create_dir(path.join(MOVING)).unwrap();

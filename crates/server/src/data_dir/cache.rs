@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_cache_and_the_data_of_a_raft_member_are_never_mixed() {
-        let (cache, raft) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let cache = tempfile::tempdir().unwrap();
+        let raft = tempfile::tempdir().unwrap();
         let for_raft =
             |path: &Path| DataDir::lock(path, &path.join(LOG)).and_then(|directory| directory.open(false, 0));
         Cache::lock(cache.path()).unwrap().open(0).unwrap();

@@ -145,7 +145,8 @@ mod tests {
     #[test]
     fn no_error_of_opening_deletes_the_archive() {
         let directory = tempfile::tempdir().unwrap();
-        let (store, path) = (with_secret(directory.path()), directory.path().join(HISTORY));
+        let store = with_secret(directory.path());
+        let path = directory.path().join(HISTORY);
         let other_process = HistoryDir::of(directory.path()).open().unwrap();
         assert!(open(&store, directory.path()).unwrap().step(&store, 1, Duration::ZERO).is_err());
         drop(other_process);

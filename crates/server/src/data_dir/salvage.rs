@@ -96,7 +96,8 @@ struct Candidate {
 
 impl Candidate {
     fn new(original: Option<PathBuf>, path: PathBuf, store: Store) -> Result<Candidate, stentor_mvcc::Error> {
-        let (identity, replayed_after) = (store.identity()?, store.view().revision());
+        let identity = store.identity()?;
+        let replayed_after = store.view().revision();
         Ok(Candidate { original, path, store, identity, replayed_after, losses: None })
     }
 
@@ -225,7 +226,8 @@ impl Salvage<'_> {
     fn mend(&mut self, original: PathBuf, config: &Config) -> Result<Option<Candidate>, SalvageError> {
         let path = self.new_copy()?;
         let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
-        let (disk, named_log) = (&self.directory.log, self.named_log());
+        let disk = &self.directory.log;
+        let named_log = self.named_log();
         let can_replay = |after| Remains::find(disk, named_log, after).is_ok_and(|remains| remains.last() > after);
         let losses = stentor_mvcc::salvage::<Tables>(&original, &self.new_copy()?, &engine, &can_replay);
         let mut candidate = match losses.and_then(|losses| Ok((losses, Store::open(engine, store_options())?))) {
@@ -245,7 +247,8 @@ impl Salvage<'_> {
 
     /// Copies and verifies all stores, and returns the readable ones.
     fn copy_stores(&mut self) -> Result<Vec<Candidate>, SalvageError> {
-        let (path, failed) = (&self.directory.path, |cause| self.directory.failed(cause));
+        let path = &self.directory.path;
+        let failed = |cause| self.directory.failed(cause);
         let mut originals = stores::complete(path).map_err(failed)?;
         let work = path.join(WORK);
         // Until an interrupted attempt has begun to move the old files, its stores may be unfinished.
@@ -319,7 +322,8 @@ impl Salvage<'_> {
         };
         let mut usable = Vec::new();
         for candidate in candidates {
-            let (applied, id) = (candidate.store.view().applied(), candidate.log_id());
+            let applied = candidate.store.view().applied();
+            let id = candidate.log_id();
             let holds_data = candidate.identity.is_some() && applied != LogPosition::default();
             if holds_data && agreed.is_none_or(|agreed| id == Some(agreed)) {
                 let remains = id.map(|id| Remains::find(disk, Some(id), applied)).transpose()?;
@@ -369,7 +373,8 @@ impl Salvage<'_> {
         &mut self,
         (candidate, remains): (Candidate, Option<Remains>),
     ) -> Result<Option<Candidate>, SalvageError> {
-        let (store, was_empty) = (&candidate.store, candidate.original.is_none());
+        let store = &candidate.store;
+        let was_empty = candidate.original.is_none();
         let is_unwritten = || store.view().revision().get() <= 1;
         let Some(remains) = remains else { return Ok(Some(candidate)) };
         'replay: while store.view().applied().index < remains.last().index {
@@ -518,7 +523,8 @@ fn copy_store(from: &Path, to: &Path) -> Result<(), stentor_mvcc::Error> {
         false => EngineError::from_io(&format!("copy {}", path.display()), &error),
     };
     for name in files::create_private(to).and_then(|()| files::names(from)).map_err(|error| failed(from, error))? {
-        let (from, to) = (from.join(&name), to.join(&name));
+        let from = from.join(&name);
+        let to = to.join(&name);
         if from.is_dir() {
             copy_store(&from, &to)?;
         } else if !name.ends_with(".sst") || fs::hard_link(&from, &to).is_err() {

@@ -235,7 +235,8 @@ impl Received for Stores {
         record_current(&self.path, &candidate)?;
         let mut used = self.used.lock();
         used.damaged.clear();
-        (used.present, used.candidate) = (candidate, None);
+        used.present = candidate;
+        used.candidate = None;
         Ok(())
     }
 
@@ -338,7 +339,8 @@ mod tests {
         assert_eq!(index(&engine), 7);
         assert!(stores.find().unwrap().is_none());
         // A new transfer never reuses the directory of an earlier one.
-        let (first, second) = (stores.begin().unwrap(), stores.begin().unwrap());
+        let first = stores.begin().unwrap();
+        let second = stores.begin().unwrap();
         assert_eq!((index(&first), index(&second)), (0, 0));
         drop((first, second));
         stores.tidy();

@@ -102,7 +102,8 @@ mod tests {
     fn only_abandoned_directories_are_deleted() {
         let folder = tempfile::tempdir().unwrap();
         let parent = folder.path();
-        let (running, lost) = (Temporary::open(parent, "a").unwrap(), Temporary::open(parent, "a").unwrap());
+        let running = Temporary::open(parent, "a").unwrap();
+        let lost = Temporary::open(parent, "a").unwrap();
         let kept = lost.path().to_path_buf();
         lost.keep();
         let [abandoned, link, other] =

@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest,
 };
 use stentor_proto::storagepb::{LogEntry, auth_change::Change, log_entry::Op};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_state::{Caller, Store};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::transport::Endpoint;
@@ -83,7 +83,7 @@ pub(super) async fn add_accounts(node: &Node) -> Result<(), ProposeError> {
     for (role, prefixes) in ROLES {
         changes.push(Change::RoleAdd(AuthRoleAddRequest { name: role.to_owned() }));
         for prefix in prefixes {
-            let (key, range_end) = KeyRange::prefix(*prefix).to_wire();
+            let (key, range_end) = KeyInterval::prefix(*prefix).to_wire();
             let perm = Some(Permission { perm_type: permission::Type::Readwrite.into(), key, range_end });
             changes.push(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: role.to_owned(), perm }));
         }
@@ -140,7 +140,7 @@ impl Watcher {
 
     /// Makes one call. It doesn't use the client library, which reads ahead of its program, and so is never stuck.
     async fn watch(&self, url: &str) -> Result<(), BoxError> {
-        let (key, range_end) = KeyRange::prefix(self.prefix).to_wire();
+        let (key, range_end) = KeyInterval::prefix(self.prefix).to_wire();
         let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         // Without a window, the server can't send anything.

@@ -46,7 +46,7 @@ pub fn run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
 fn config(address: SocketAddr) -> Result<Config, BoxError> {
     let flags = format!(
         "--name=demo --listen-client-urls=http://{address} --ui-write --quota-backend-bytes={QUOTA_MIB}MiB \
-         --auto-compaction-retention={KEPT_HOURS}h --stentor-cache-bytes=4MiB --bcrypt-cost=4"
+         --auto-compaction-retention={KEPT_HOURS}h --cache-bytes=4MiB --bcrypt-cost=4"
     );
     let embedding = Embedding { flags: vec![flags.split(' ').map(str::to_owned).collect()], is_in_memory: true };
     let (mut config, _) = embedding.load(None)?;
@@ -55,8 +55,10 @@ fn config(address: SocketAddr) -> Result<Config, BoxError> {
 }
 
 async fn serve(config: Config, is_displaced: bool) -> Result<(), BoxError> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let (disks, environment) = (Disks::new(), Environment::system());
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let disks = Disks::new();
+    let environment = Environment::system();
     let mistake = actors::write_past(&disks, (environment.wall_unix_ms)())?;
     let server = Server::spawn_task(config, Host::default(), disks, environment);
     server.ready().await?;

@@ -98,7 +98,8 @@ fn compressed(path: &Path) -> PathBuf {
 fn compress(path: &Path) -> io::Result<()> {
     let done = compressed(path);
     let unfinished = done.with_extension("gz.unfinished");
-    let (mut from, to) = (File::open(path)?, File::create(&unfinished)?);
+    let mut from = File::open(path)?;
+    let to = File::create(&unfinished)?;
     to.set_permissions(from.metadata()?.permissions())?;
     let mut encoder = GzEncoder::new(to, Compression::default());
     io::copy(&mut from, &mut encoder)?;

@@ -90,7 +90,8 @@ impl LogFile {
     /// # Errors
     /// Returns an error if the path can't be opened. The previous file then remains in use.
     pub(crate) fn reopen(&mut self) -> io::Result<()> {
-        let (permissions, is_new) = (self.file.metadata()?.permissions(), !self.path.exists());
+        let permissions = self.file.metadata()?.permissions();
+        let is_new = !self.path.exists();
         (self.file, self.size) = open(&self.path, self.mode)?;
         if is_new { self.file.set_permissions(permissions) } else { Ok(()) }
     }
@@ -137,7 +138,8 @@ fn open(path: &Path, mode: u32) -> io::Result<(File, u64)> {
     })?;
     let found = file.metadata()?;
     // The group keeps its access, which is how an operator lets a collector read the file.
-    let (old, excess) = (found.permissions().mode(), 0o006 & !mode);
+    let old = found.permissions().mode();
+    let excess = 0o006 & !mode;
     if found.is_file()
         && old & excess != 0
         && let Err(error) = file.set_permissions(fs::Permissions::from_mode(old & !excess))
@@ -194,7 +196,8 @@ mod tests {
     #[test]
     fn a_moved_log_file_is_reopened() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, moved) = (directory.path().join("test.log"), directory.path().join("moved"));
+        let path = directory.path().join("test.log");
+        let moved = directory.path().join("moved");
         let mut log = LogFile::open(&path, None, 0o666).unwrap();
         log.write(b"one\n").unwrap();
         fs::rename(&path, &moved).unwrap();

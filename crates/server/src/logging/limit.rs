@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn suppressed_lines_are_counted_and_reported_once() {
-        let (now, [place, other]) = (Instant::now(), places());
+        let now = Instant::now();
+        let [place, other] = places();
         let mut limiter = Limiter::new(now);
         assert_eq!(admitted(&mut limiter, &place, same(500)), 10);
         assert_eq!(admitted(&mut limiter, &place, ["another message".to_owned()]), 1);
@@ -133,7 +134,8 @@ mod tests {
 
     #[test]
     fn client_controlled_messages_are_bounded() {
-        let (now, [place, _]) = (Instant::now(), places());
+        let now = Instant::now();
+        let [place, _] = places();
         let mut limiter = Limiter::new(now);
         let messages = (0..10_000).map(|n| format!("no such key: {n}"));
         assert_eq!(admitted(&mut limiter, &place, messages), SAME_PLACE as usize);

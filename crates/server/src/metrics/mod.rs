@@ -81,7 +81,8 @@ impl Metrics {
         let audit = AuditMetrics::new(&mut registry);
         let prefixes = PrefixMetrics::new(&mut registry);
         let snapshots = SnapshotMetrics::new(&mut registry);
-        let (health_success, health_failures) = (Counter::default(), Counter::default());
+        let health_success = Counter::default();
+        let health_failures = Counter::default();
         let s = &mut Scope::new(&mut registry, "etcd_server_");
         s.add(&health_success, "health_success", "Number of successful requests to /health");
         s.add(&health_failures, "health_failures", "Number of failed requests to /health");

@@ -31,7 +31,7 @@ pub struct WatchMetrics {
     pub canceled_by_client: Counter,
     /// Watchers cancelled because the history that they need was compacted.
     pub canceled_by_compaction: Counter,
-    /// Watchers behind for longer than `--stentor-slow-watcher-time`.
+    /// Watchers behind for longer than `--slow-watcher-time`.
     pub slow_watchers: Gauge,
     /// Number of reads from history, each of up to 1 MiB or one revision, because the events were no longer in memory.
     pub history_reads: Counter,
@@ -95,7 +95,7 @@ impl WatchMetrics {
         s.add(
             &metrics.slow_watchers,
             "slow_watchers",
-            "Number of watchers that have been behind for longer than --stentor-slow-watcher-time",
+            "Number of watchers that have been behind for longer than --slow-watcher-time",
         );
         s.add(
             &metrics.slowest_lag_revisions,

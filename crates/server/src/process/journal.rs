@@ -67,7 +67,8 @@ async fn create(journal: &JournalConfig, from: &Path) -> Outcome {
     }
     let source = Restorable::open(from)?;
     let view = source.store().view();
-    let (revision, keys) = (view.revision().get(), view.keys());
+    let revision = view.revision().get();
+    let keys = view.keys();
     drop(view);
     restore(source.store(), &*journal.database(), &Environment::system()).await?;
     source.finish()?;
@@ -111,7 +112,8 @@ async fn has_running_member(database: &dyn Database) -> Result<bool, DatabaseErr
         present.retain(|presence| presence.member != member);
         Ok::<_, DatabaseError>(present)
     };
-    let (before, mut has_changed) = (others(1).await?, false);
+    let before = others(1).await?;
+    let mut has_changed = false;
     for turn in 2..2 + LOOKS {
         if before.is_empty() || has_changed {
             break;

@@ -59,7 +59,8 @@ impl Auth for AuthService {
         }
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
-        let (enabled, auth_revision) = (view.auth().is_enabled(), view.auth().revision());
+        let enabled = view.auth().is_enabled();
+        let auth_revision = view.auth().revision();
         let mut response = Response::new(AuthStatusResponse { header, enabled, auth_revision });
         let user = MetadataValue::from_bytes(caller.user().unwrap_or_default().as_bytes());
         response.metadata_mut().insert_bin(USER_METADATA, user);
@@ -77,7 +78,8 @@ impl Auth for AuthService {
     async fn user_add(&self, mut request: Request<AuthUserAddRequest>) -> Reply<AuthUserAddResponse> {
         let user = request.get_mut();
         // The log contains only the hash.
-        let (password, hashed) = (take(&mut user.password), take(&mut user.hashed_password));
+        let password = take(&mut user.password);
+        let hashed = take(&mut user.hashed_password);
         if !user.options.is_some_and(|options| options.no_password) {
             user.hashed_password = self.accounts.hash_password(password, hashed).await?;
         }
@@ -107,7 +109,8 @@ impl Auth for AuthService {
         mut request: Request<AuthUserChangePasswordRequest>,
     ) -> Reply<AuthUserChangePasswordResponse> {
         let user = request.get_mut();
-        let (password, hashed) = (take(&mut user.password), take(&mut user.hashed_password));
+        let password = take(&mut user.password);
+        let hashed = take(&mut user.hashed_password);
         user.hashed_password = self.accounts.hash_password(password, hashed).await?;
         Ok(Response::new(AuthUserChangePasswordResponse {
             header: self.change(request, Change::UserChangePassword).await?,

@@ -12,7 +12,7 @@ use stentor_node::{History, Local, Reads, store_status};
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::historypb::{self as pb, history_server, moment};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 use stentor_state::{Caller, View, auth};
 use tonic::{Request, Response, Status};
 
@@ -34,7 +34,7 @@ pub(crate) trait HistoryRequest: Send + 'static {
     const SKIPS_FORBIDDEN: bool = false;
 
     /// Returns the keys that the caller must be allowed to read.
-    fn keys(&self) -> Option<KeyRange>;
+    fn keys(&self) -> Option<KeyInterval>;
 
     /// Reads the response. Blocks.
     fn read(&self, call: &Call<'_>) -> Result<Self::Response, Error>;
@@ -104,11 +104,15 @@ impl HistoryService {
         let mut share = self.reads.admission().admit(RESERVED_BYTES).await;
         let view = self.history.read().await?;
         view.authorize(&caller, &access)?;
-        let (local, history) = (self.local.clone(), self.history.clone());
+        let local = self.local.clone();
+        let history = self.history.clone();
         let read = move |_: &_| {
-            let (header, compacted) = (Some(local.header(view.revision())), view.compacted().unwrap_or_default());
+            let header = Some(local.header(view.revision()));
+            let compacted = view.compacted().unwrap_or_default();
             let now_unix_ms = (local.environment.wall_unix_ms)();
-            let (history, caller, view) = (&*history, &caller, &view);
+            let history = &*history;
+            let caller = &caller;
+            let view = &view;
             history.with_timeline(view, |timeline| {
                 request.read(&Call { history, caller, view, timeline, header, compacted, now_unix_ms })
             })
@@ -161,7 +165,7 @@ impl Call<'_> {
 impl HistoryRequest for pb::ResolveRequest {
     type Response = pb::ResolveResponse;
 
-    fn keys(&self) -> Option<KeyRange> {
+    fn keys(&self) -> Option<KeyInterval> {
         None
     }
 
@@ -180,8 +184,8 @@ impl HistoryRequest for pb::ResolveRequest {
 impl HistoryRequest for pb::VersionsRequest {
     type Response = pb::VersionsResponse;
 
-    fn keys(&self) -> Option<KeyRange> {
-        Some(KeyRange::key(self.key.clone()))
+    fn keys(&self) -> Option<KeyInterval> {
+        Some(KeyInterval::key(self.key.clone()))
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::VersionsResponse, Error> {
@@ -200,7 +204,7 @@ impl HistoryRequest for pb::VersionsRequest {
 impl HistoryRequest for pb::RangeAtRequest {
     type Response = pb::RangeAtResponse;
 
-    fn keys(&self) -> Option<KeyRange> {
+    fn keys(&self) -> Option<KeyInterval> {
         Some(range(&self.key, &self.range_end))
     }
 
@@ -219,12 +223,13 @@ impl HistoryRequest for pb::RangeAtRequest {
 impl HistoryRequest for pb::DiffRequest {
     type Response = pb::DiffResponse;
 
-    fn keys(&self) -> Option<KeyRange> {
+    fn keys(&self) -> Option<KeyInterval> {
         Some(range(&self.key, &self.range_end))
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::DiffResponse, Error> {
-        let ((first, from), (second, to)) = (call.resolve(self.from)?, call.resolve(self.to)?);
+        let (first, from) = call.resolve(self.from)?;
+        let (second, to) = call.resolve(self.to)?;
         let keys = range(&self.key, &self.range_end);
         let page = call.timeline.diff(&keys, first, second, ROWS.limit(self.limit))?;
         let side = |record: &Option<Record>| record.as_ref().map(|record| version(record, self.keys_only)).transpose();
@@ -244,12 +249,14 @@ impl HistoryRequest for pb::DiffRequest {
 impl HistoryRequest for pb::ChangesRequest {
     type Response = pb::ChangesResponse;
 
-    fn keys(&self) -> Option<KeyRange> {
+    fn keys(&self) -> Option<KeyInterval> {
         Some(range(&self.key, &self.range_end))
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::ChangesResponse, Error> {
-        let (timeline, keys, limit) = (call.timeline, range(&self.key, &self.range_end), ROWS.limit(self.limit));
+        let timeline = call.timeline;
+        let keys = range(&self.key, &self.range_end);
+        let limit = ROWS.limit(self.limit);
         let position =
             |pb::Position { revision, sub }| ChangeId { revision: Revision::new(revision).unwrap_or_default(), sub };
         let after_newest = ChangeId::from(timeline.newest().next());
@@ -278,8 +285,8 @@ impl HistoryRequest for pb::ChangesRequest {
 impl HistoryRequest for pb::BrowseRequest {
     type Response = pb::BrowseResponse;
 
-    fn keys(&self) -> Option<KeyRange> {
-        Some(KeyRange::prefix(self.prefix.clone()))
+    fn keys(&self) -> Option<KeyInterval> {
+        Some(KeyInterval::prefix(self.prefix.clone()))
     }
 
     fn read(&self, call: &Call<'_>) -> Result<pb::BrowseResponse, Error> {
@@ -294,8 +301,8 @@ impl HistoryRequest for pb::BrowseRequest {
     }
 }
 
-fn range(key: &Bytes, range_end: &Bytes) -> KeyRange {
-    KeyRange::from_wire(key.clone(), range_end.clone())
+fn range(key: &Bytes, range_end: &Bytes) -> KeyInterval {
+    KeyInterval::from_wire(key.clone(), range_end.clone())
 }
 
 fn stamp(stamp: Stamp) -> Option<pb::Stamp> {

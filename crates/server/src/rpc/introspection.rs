@@ -145,7 +145,8 @@ impl Introspection for IntrospectionService {
     async fn top(&self, request: Request<pb::TopRequest>) -> Reply<pb::TopResponse> {
         let request = request.into_inner();
         let precision = if request.exact { Precision::Exact } else { Precision::Sampled };
-        let (local, prefix) = (self.local.clone(), request.prefix.clone());
+        let local = self.local.clone();
+        let prefix = request.prefix.clone();
         let others = self.ask_others(Some(About::WatchedPrefix(prefix.clone())));
         let (own, (mut coverage, answers)) = join(self.own.watched(prefix.clone()), others).await;
         let mut watched: Vec<WatchedRanges> = vec![own?];
@@ -188,7 +189,8 @@ impl Introspection for IntrospectionService {
         let members = join_all(members.collect::<Vec<_>>()).await;
         let header = Some(self.local.current_header());
         let view = self.local.view();
-        let (lineage_id, cluster_version) = (view.lineage().id, view.version());
+        let lineage_id = view.lineage().id;
+        let cluster_version = view.version();
         Ok(Response::new(pb::ReplicationResponse { header, members, lineage_id, cluster_version }))
     }
 

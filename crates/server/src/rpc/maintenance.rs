@@ -143,8 +143,8 @@ impl maintenance_server::Maintenance for MaintenanceService {
         // Snapshots are read in a separate task, so that a client that reads nothing doesn't hold the snapshot, which
         // would delay compaction. The task ends with the stream.
         let reading = AbortOnDropHandle::new(tokio::spawn(reading));
-        let (sent_unix_ms, now_unix_ms) =
-            (self.snapshot_sent_unix_ms.clone(), self.local.environment.wall_unix_ms.clone());
+        let sent_unix_ms = self.snapshot_sent_unix_ms.clone();
+        let now_unix_ms = self.local.environment.wall_unix_ms.clone();
         let chunks = try_stream! {
             while let Some(part) = taken.recv().await {
                 yield part;

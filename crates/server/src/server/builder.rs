@@ -167,14 +167,14 @@ impl ServerBuilder {
         self.flag("journal", connection_string.as_ref())
     }
 
-    /// Requires TLS with certificates from clients and other members (`--stentor-cert-dir`). The directory has the files
+    /// Requires TLS with certificates from clients and other members (`--cert-dir`). The directory has the files
     /// `ca.crt`, `tls.crt` and `tls.key`, which `stentorctl cert` creates. Needs the feature `tls`.
     ///
     /// Write addresses as `https://HOST:PORT` then. As in the program, settings that aren't given follow from the
     /// certificate: the server takes the name that has its host in [`initial_cluster`](Self::initial_cluster), and
     /// listens on all addresses of the machine, with port 2379 for clients.
     pub fn cert_dir(self, path: impl AsRef<Path>) -> Self {
-        self.path("stentor-cert-dir", path.as_ref())
+        self.path("cert-dir", path.as_ref())
     }
 
     /// Adds flags of the program `stentor`, such as `["--max-txn-ops=512"]` or `["--max-txn-ops", "512"]`. If a setting

@@ -147,9 +147,9 @@ impl Data for Memory<'_> {
             ));
         }
         if !config.auto_repair {
-            return Err(damage.unrepaired(
-                "to get the data from the other members, start this one without --stentor-auto-repair=false",
-            ));
+            return Err(
+                damage.unrepaired("to get the data from the other members, start this one without --auto-repair=false")
+            );
         }
         // The store may be the part that belongs to another cluster.
         let is_foreign =

@@ -94,7 +94,8 @@ pub(super) async fn report_waiting(config: &Config, host: &Host) -> Infallible {
 /// Returns false if scheduled snapshots show that this member has had data, or might show that.
 async fn has_no_snapshots(config: &Config) -> bool {
     let Some(directory) = config.snapshots.as_ref().map(|snapshots| &snapshots.directory) else { return true };
-    let (path, name) = (directory.clone(), config.node.name.clone());
+    let path = directory.clone();
+    let name = config.node.name.clone();
     let listed = timeout(LIST_TIME, spawn_blocking(move || snapshots::exist(&path, &name))).await;
     match listed.ok().and_then(Result::ok).unwrap_or_else(|| Err(std::io::ErrorKind::TimedOut.into())) {
         Ok(false) => return true,
@@ -108,7 +109,7 @@ async fn has_no_snapshots(config: &Config) -> bool {
         Err(error) => error!(
             %error,
             directory = %directory.display(),
-            help = "make --stentor-snapshot-dir readable, and restart this member",
+            help = "make --snapshot-dir readable, and restart this member",
             "can't find out whether this member has scheduled snapshots, so it won't create a cluster"
         ),
     }

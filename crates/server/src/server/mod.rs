@@ -318,7 +318,9 @@ fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failur
 
 /// Runs the member, and starts it again after it has given up its data.
 fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
-    let (mut disks, mut damage, environment) = (Disks::new(), None, Environment::system());
+    let mut disks = Disks::new();
+    let mut damage = None;
+    let environment = Environment::system();
     loop {
         let mut data = data::of(&config, &disks)?;
         match threads.block_on(run::run(&mut config, &mut *data, &environment, host, damage.take())) {

@@ -48,7 +48,7 @@ enum Unrepaired {
     Forced { salvage: String },
     #[error(
         "no file was moved. First check that --data-dir and --wal-dir are correct and mounted. To get the data from the \
-         other members, start this one without --stentor-auto-repair=false"
+         other members, start this one without --auto-repair=false"
     )]
     TurnedOff,
     #[error(

@@ -47,7 +47,9 @@ pub(super) fn run<'a>(
 
 async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) -> Result<(), Failure> {
     let Started { instance, connections, clients, metrics_only, peers, client_tls, peer_tls } = started;
-    let (member, node, metrics) = (&instance.member, instance.member.node.clone(), &instance.metrics.transport);
+    let member = &instance.member;
+    let node = instance.member.node.clone();
+    let metrics = &instance.metrics.transport;
     *host.node.lock() = Arc::downgrade(&node);
     let _expiry = tls::watch_expiry(config, metrics);
     let mut copying = relay::start_copying(member);
@@ -137,7 +139,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     ended.map_err(|failure| relay::after_stop(&node, failure))
 }
 
-/// Waits for damage or a permanent write failure. With `--stentor-read-only-after-disk-failure`, waits only for damage.
+/// Waits for damage or a permanent write failure. With `--read-only-after-disk-failure`, waits only for damage.
 async fn failed(member: &Member, config: &Config, data: &dyn Data) -> Failure {
     let halt = match config.read_only_after_disk_failure {
         true => Halt::Damaged(member.node.integrity.damaged().await),

@@ -129,7 +129,8 @@ pub(super) fn attach(
 
 /// Takes over a socket that the program has bound for the only peer URL.
 pub(super) fn adopt_peer_listener(config: &Config, listener: TcpListener) -> io::Result<Bound> {
-    let (socket, tls) = (TcpAcceptor::from_std(listener)?, config.listen_peer_urls.iter().any(Url::is_secure));
+    let socket = TcpAcceptor::from_std(listener)?;
+    let tls = config.listen_peer_urls.iter().any(Url::is_secure);
     Ok(Bound { socket: SocketAcceptor::Tcp(socket), index: 0, allows: Allows { tls, plain: !tls } })
 }
 

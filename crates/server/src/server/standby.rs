@@ -53,7 +53,8 @@ impl Standby {
             .with_browser_rules(config.metrics_browser_rules());
 
         let server = Server::new(config.client_transport(), metrics.transport.clone(), CancellationToken::new());
-        let (tls, connections) = (tls::for_clients(config)?, sockets::connections(config)?);
+        let tls = tls::for_clients(config)?;
+        let connections = sockets::connections(config)?;
         let for_clients = ConnectionLimit::new(Port::Clients, connections.clients, &metrics.transport);
         let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, &metrics.transport);
         attach(&server, clients.grpc, &for_clients, &app, tls.as_ref())?;

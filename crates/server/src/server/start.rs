@@ -49,7 +49,9 @@ impl Instance {
         adapt: &'a (dyn Fn(Storage) -> Storage + Sync),
     ) -> BoxFuture<'a, Result<Instance, Error>> {
         Box::pin(async move {
-            let (mut config, mut data, host) = (config.clone(), Memory::new(disks.clone(), adapt), Host::default());
+            let mut config = config.clone();
+            let mut data = Memory::new(disks.clone(), adapt);
+            let host = Host::default();
             config.clear_listen_urls();
             let damage = damage.map(|damage| MemberError::Node(StartError::Damaged(damage)).into());
             Ok(start(&mut config, &mut data, environment, &host, damage).await?.instance)
@@ -124,9 +126,11 @@ async fn attempt(
         Some(listener) => vec![sockets::adopt_peer_listener(config, listener)?],
         None => bind_peers(config).await?,
     };
-    let (client_tls, peer_tls) = (tls::for_clients(config)?, tls::for_peers(config, host)?);
+    let client_tls = tls::for_clients(config)?;
+    let peer_tls = tls::for_peers(config, host)?;
 
-    let (dialer, mut joined) = (&environment.dialer, rejoined);
+    let dialer = &environment.dialer;
+    let mut joined = rejoined;
     let mut is_new = joined.is_none() && data.is_new(config)?;
     // The other members are asked first, so that a refused start leaves no files behind. Only they can tell a new
     // member from one that has lost its disk, and that could vote twice in a term if it started as new.
@@ -203,7 +207,8 @@ async fn attempt_on_journal(
 ) -> Result<Started, Failure> {
     let metrics = Metrics::new(config.metrics);
     let audit_log = open_audit_log(config, host, &metrics)?;
-    let (connections, client_tls) = (sockets::connections(config)?, tls::for_clients(config)?);
+    let connections = sockets::connections(config)?;
+    let client_tls = tls::for_clients(config)?;
     let clients = ClientSockets::bind(config).await?;
     clients.note_ports(config);
     let metrics_only = bind(&config.listen_metrics_urls).await?;
@@ -225,7 +230,8 @@ async fn attempt_on_journal(
     if let Some(log) = audit_log {
         instance = instance.with_audit_log(log);
     }
-    let (clients, peers) = (Either::Right(for_clients), Vec::new());
+    let clients = Either::Right(for_clients);
+    let peers = Vec::new();
     Ok(Started { instance, connections, clients, metrics_only, peers, client_tls, peer_tls: None })
 }
 

@@ -67,7 +67,8 @@ impl Series {
     fn parse(&self, name: &str) -> Option<Saved> {
         let (time, revision) = name.strip_prefix(&self.prefix)?.strip_suffix(&self.suffix)?.split_once("-r")?;
         let time = DateTime::strptime(TIME, time).ok()?.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp();
-        let (time, revision) = (Duration::from_secs(time.as_second().try_into().ok()?), revision.parse().ok()?);
+        let time = Duration::from_secs(time.as_second().try_into().ok()?);
+        let revision = revision.parse().ok()?;
         // The parsers also accept other spellings.
         (self.name(time, revision) == name).then(|| Saved { revision, time, path: self.directory.join(name) })
     }
@@ -216,7 +217,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let series = Series::new(directory.path(), "m", 1, 2);
         let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
-        let (mut snapshot, mut trailer) = (store.snapshot("test").unwrap(), Trailer::default());
+        let mut snapshot = store.snapshot("test").unwrap();
+        let mut trailer = Trailer::default();
         let mut data: Vec<u8> = std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect();
         trailer.update(&data);
         data.extend(trailer.finish());

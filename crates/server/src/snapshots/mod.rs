@@ -196,7 +196,8 @@ impl Scheduler {
 
     /// Writes and verifies a snapshot. Returns its path.
     async fn save(&self, series: &Series, now: Duration) -> Result<PathBuf, Error> {
-        let (creating, data) = (series.clone(), self.data.clone());
+        let creating = series.clone();
+        let data = self.data.clone();
         let file = self.blocking(move || Partial::create(&creating, &data)).await?;
         let file = self.fill(file).await?;
         let revision = self.blocking(move || file.finish()).await?;
@@ -219,7 +220,8 @@ impl Scheduler {
                 warn!("a scheduled snapshot is stuck: its disk doesn't respond");
                 return writing.await.and(Err(Error::Stalled));
             };
-            (file, snapshot) = (written?, rest);
+            file = written?;
+            snapshot = rest;
         }
     }
 
@@ -232,7 +234,8 @@ impl Scheduler {
     }
 
     fn series(&self) -> Series {
-        let (local, lineage) = (&self.node.local, self.node.view().lineage().id);
+        let local = &self.node.local;
+        let lineage = self.node.view().lineage().id;
         Series::new(&self.settings.directory, &local.settings.name, local.identity.member_id, lineage)
     }
 

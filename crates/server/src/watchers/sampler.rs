@@ -80,7 +80,8 @@ impl<S: Streams> Sampler<S> {
 
 /// Logs changes: the first ones of each kind individually, and the number of the others.
 fn log_changes(changes: Vec<Change>) {
-    let (mut slow, mut over) = (0, 0);
+    let mut slow = 0;
+    let mut over = 0;
     for change in changes {
         let told = if matches!(change, Change::Slow { .. }) { &mut slow } else { &mut over };
         *told += 1;

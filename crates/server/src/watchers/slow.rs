@@ -135,7 +135,9 @@ impl Sample<'_> {
             }
             return;
         }
-        let (limit_ms, late_ms, sample) = (self.slow.limit_ms, self.slow.late_ms(), self.slow.samples);
+        let limit_ms = self.slow.limit_ms;
+        let late_ms = self.slow.late_ms();
+        let sample = self.slow.samples;
         let late = self.slow.late.entry(report.id).or_insert_with(|| LaggingStream::new(report, self.now_ms));
         late.sample = sample;
         // A period ends at half the limit, so that a lag close to the limit doesn't start and end it repeatedly.
@@ -195,7 +197,8 @@ impl LaggingStream {
         let stream = self.known.clone();
         match (found.worst, &mut self.period) {
             (Some(worst), None) => {
-                let (count, lag) = (found.count, found.lag);
+                let count = found.count;
+                let lag = found.lag;
                 self.period = Some(SlowPeriod { begun_ms: now_ms, lasted_ms: 0, count, lag });
                 Some(Change::Slow { stream, count, worst, lag })
             }

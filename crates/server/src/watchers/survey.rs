@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stentor_proto::introspectionpb::watchers_request::Order;
 use stentor_proto::introspectionpb::{Totals, WatcherState, WatchersRequest, WatchersResponse};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_watch::{StreamReport, WatcherReport};
 use tonic::Status;
 
@@ -23,7 +23,7 @@ const STATES: [WatcherState; 3] = [WatcherState::Synced, WatcherState::Unsynced,
 #[derive(Clone, Debug)]
 pub struct Query {
     /// Selects watchers with a range that intersects this one; `None` for all.
-    keys: Option<KeyRange>,
+    keys: Option<KeyInterval>,
     /// Selects watchers in one of these states.
     states: BTreeSet<WatcherState>,
     order: Order,
@@ -42,7 +42,7 @@ impl Query {
         };
         let states: BTreeSet<_> = request.states.iter().map(known).collect::<Result<_, _>>()?;
         Ok(Query {
-            keys: (!request.key_prefix.is_empty()).then(|| KeyRange::prefix(request.key_prefix.clone())),
+            keys: (!request.key_prefix.is_empty()).then(|| KeyInterval::prefix(request.key_prefix.clone())),
             states: if states.is_empty() { STATES.into() } else { states },
             order: request.order(),
             limit: ROWS.limit(request.limit),
@@ -156,7 +156,8 @@ pub fn survey(streams: &impl Streams, query: &Query, now_unix_ms: u64, member_id
 
 /// Adds the totals and the rows of another member. Call [`Query::keep_slowest`] afterwards.
 pub fn merge(all: &mut WatchersResponse, other: WatchersResponse) {
-    let (totals, more) = (all.totals.get_or_insert_default(), other.totals.unwrap_or_default());
+    let totals = all.totals.get_or_insert_default();
+    let more = other.totals.unwrap_or_default();
     totals.streams += more.streams;
     totals.synced += more.synced;
     totals.unsynced += more.unsynced;
@@ -180,7 +181,7 @@ mod tests {
         let asked =
             Query::new(&WatchersRequest { states: vec![3], key_prefix: "a".into(), ..Default::default() }).unwrap();
         assert_eq!(asked.states, [WatcherState::Blocked].into());
-        assert_eq!(asked.keys, Some(KeyRange::prefix("a")));
+        assert_eq!(asked.keys, Some(KeyInterval::prefix("a")));
         let all = Query::new(&WatchersRequest::default()).unwrap();
         assert_eq!((all.states, all.keys), (STATES.into(), None));
         for unknown in [0, 9] {

@@ -26,7 +26,7 @@ const STALLED: Duration = Duration::from_secs(32);
 
 /// Starts a member that caches nothing, so that all of an answer counts towards the budget.
 async fn start_member() -> TestMember {
-    TestMember::start(&["--stentor-max-answer-bytes", &BUDGET.to_string(), "--stentor-cache-bytes=1"]).await
+    TestMember::start(&["--max-answer-bytes", &BUDGET.to_string(), "--cache-bytes=1"]).await
 }
 
 /// Starts a member with this number of pairs under "k", each slightly larger than 1 KiB.
@@ -131,7 +131,7 @@ async fn disconnected_clients_release_their_memory() {
 #[tokio::test(start_paused = true)]
 async fn answers_share_cached_pairs() {
     const PAIRS: usize = 3000;
-    let server = TestMember::start(&["--stentor-max-answer-bytes", &BUDGET.to_string()]).await;
+    let server = TestMember::start(&["--max-answer-bytes", &BUDGET.to_string()]).await;
     fill(&server, "k", PAIRS, 1024).await;
     assert_eq!(SlowCall::begin(&server, RANGE, &prefixed("k")).await.finish().await, ok());
     let mut lists = Vec::new();
@@ -188,7 +188,7 @@ async fn transactions_that_read_too_much_are_refused_before_writing() {
     for write in [None, Some("written")] {
         let refused = kv.txn(txn(4, write)).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-        assert!(refused.message().contains("--stentor-max-answer-bytes"), "{refused:?}");
+        assert!(refused.message().contains("--max-answer-bytes"), "{refused:?}");
         assert_eq!(server.list("written").await.count, 0);
         let answer = kv.txn(txn(3, write)).await.unwrap().into_inner();
         assert_eq!(answer.responses.len(), 3 + usize::from(write.is_some()));

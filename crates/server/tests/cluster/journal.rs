@@ -142,7 +142,7 @@ async fn a_relay_copies_and_forwards() {
     let port = cluster.port(1);
     let client = Client::builder(["source:1"]).connector(move |_| ready(port.connect())).build().unwrap();
     let mut requests = None;
-    let relay = Setup::new(&[&format!("--stentor-cluster-id={}", cluster.member(1).node.identity().cluster_id)])
+    let relay = Setup::new(&[&format!("--cluster-id={}", cluster.member(1).node.identity().cluster_id)])
         .start_with(|member| {
             let relay = Relay::new(member.node.clone(), Source::new(client), RelayMetrics::default());
             member.with_requests(requests.insert(Requests::new(relay)))

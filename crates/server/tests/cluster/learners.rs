@@ -102,7 +102,7 @@ async fn learners_serve_few_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn learners_can_serve_watches_and_streamed_ranges() {
-    let mut cluster = TestCluster::start(1, &["--stentor-learner-serves"]).await;
+    let mut cluster = TestCluster::start(1, &["--learner-serves"]).await;
     cluster.put(1, "k1", "v").await.unwrap();
     let learner = cluster.add_and_join(true).await.unwrap();
     cluster.until_caught_up(learner, 1).await;

@@ -30,11 +30,11 @@ impl Backups {
     fn new() -> Backups {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("backups");
-        Backups { flag: format!("--stentor-snapshot-dir={}", path.display()), path, _parent: parent }
+        Backups { flag: format!("--snapshot-dir={}", path.display()), path, _parent: parent }
     }
 
     fn flags(&self) -> [&str; 3] {
-        [&self.flag, "--stentor-snapshot-interval=10s", "--stentor-snapshot-retention=2"]
+        [&self.flag, "--snapshot-interval=10s", "--snapshot-retention=2"]
     }
 
     /// Returns the sorted file names that start with `prefix`, without their lineage.
@@ -76,7 +76,7 @@ async fn each_period_has_one_snapshot_despite_restarts() {
 async fn a_member_that_starts_empty_keeps_the_snapshots_of_its_lost_data() {
     let backups = Backups::new();
     for seed in [1, 2] {
-        let member = Setup::new(&[&backups.flags()[..], &["--stentor-member-id=1"]].concat()).with_seed(seed);
+        let member = Setup::new(&[&backups.flags()[..], &["--member-id=1"]].concat()).with_seed(seed);
         let member = member.start().await;
         until(|| last_success(&member) >= 30).await;
         member.stop().await;

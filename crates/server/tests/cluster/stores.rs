@@ -66,7 +66,7 @@ async fn a_store_transfer_may_take_longer_than_a_minute() {
 /// Cluster tests keep the whole log to check it afterwards. Stores must be sent nevertheless.
 #[tokio::test(start_paused = true)]
 async fn a_store_is_sent_even_if_the_leader_keeps_its_log() {
-    let (cluster, leader, lagging, received) = one_left_behind(0, &["--stentor-keep-log"]).await;
+    let (cluster, leader, lagging, received) = one_left_behind(0, &["--keep-log"]).await;
     set_reachable(&cluster, lagging, true);
     cluster.until_caught_up(lagging, leader).await;
     assert_eq!(received.0.load(Ordering::Relaxed), 1);

@@ -168,7 +168,7 @@ async fn writes_resume_after_a_full_disk_is_freed() {
 
 #[tokio::test(start_paused = true)]
 async fn liveness_fails_after_a_minute_without_writes() {
-    for (flags, stays) in [(&[][..], false), (&["--stentor-read-only-after-disk-failure"][..], true)] {
+    for (flags, stays) in [(&[][..], false), (&["--read-only-after-disk-failure"][..], true)] {
         for part in [Part::Log, Part::Store] {
             let server = TestMember::start(flags).await;
             part.set_full(&server, true);

@@ -12,7 +12,7 @@ use stentor_proto::historypb::{
 };
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::{TopRequest, top_request};
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyInterval};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -148,7 +148,7 @@ async fn the_newest_changes_come_first_and_a_diff_has_the_deletion() {
     server.kv().delete_range(DeleteRangeRequest { key: "/app/config".into(), ..Default::default() }).await.unwrap();
     server.put("/other", "1").await;
     let mut history = HistoryClient::new(server.channel());
-    let (key, range_end) = KeyRange::prefix("/app/").to_wire();
+    let (key, range_end) = KeyInterval::prefix("/app/").to_wire();
     let mut request = ChangesRequest { key, range_end, newest_first: true, limit: 3, ..Default::default() };
     for (expected, more) in [(&[5, 4, 3][..], true), (&[2], false)] {
         let page = history.changes(request.clone()).await.unwrap().into_inner();

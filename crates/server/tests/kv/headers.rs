@@ -15,7 +15,7 @@ use crate::harness::{TestMember, get, prefixed, put};
 
 #[tokio::test(start_paused = true)]
 async fn headers_contain_cluster_member_term_and_revision() {
-    let server = TestMember::start(&["--stentor-cluster-id=0xc1", "--stentor-member-id=0xa1"]).await;
+    let server = TestMember::start(&["--cluster-id=0xc1", "--member-id=0xa1"]).await;
     let header = |revision| Some(ResponseHeader { cluster_id: 0xc1, member_id: 0xa1, revision, raft_term: 2 });
     let mut kv = server.kv();
     assert_eq!(kv.range(get("a")).await.unwrap().into_inner().header, header(1));

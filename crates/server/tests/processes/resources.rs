@@ -174,7 +174,7 @@ const SMALL_FILES: &str = r#"trap "" XFSZ; ulimit -f 4096"#;
 #[tokio::test]
 async fn a_failed_write_ends_the_process_by_default() {
     for stays in [false, true] {
-        let flags: &[&str] = if stays { &["--stentor-read-only-after-disk-failure"] } else { &[] };
+        let flags: &[&str] = if stays { &["--read-only-after-disk-failure"] } else { &[] };
         let mut server = unstarted(flags);
         prepare_with_shell(&mut server, SMALL_FILES);
         server.restart().unwrap();

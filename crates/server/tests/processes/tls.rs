@@ -434,7 +434,7 @@ fn check_config_finds_problems_and_creates_nothing() {
     authority.write(path, "ca");
     let check = |identity: &Identity, flag: &str| {
         identity.write(path, "tls");
-        let directories = [("stentor-cert", path), ("data", &path.join("data"))]
+        let directories = [("cert", path), ("data", &path.join("data"))]
             .map(|(flag, directory)| format!("--{flag}-dir={}", directory.display()));
         let cluster = "--initial-cluster=a=https://a:2380,b=https://b:2380";
         let output = output(&["--check-config", cluster, &directories[0], &directories[1], flag]);
@@ -452,7 +452,7 @@ fn check_config_finds_problems_and_creates_nothing() {
         (&authority.sign("root", &["b"]), plain, "the common name \"root\" is not allowed"),
         (&authority.sign("root", &[]), plain, "not that of a client"),
         (&member, "--listen-metrics-urls=http://127.0.0.1:2379", "can't use the same address"),
-        (&member, "--stentor-snapshot-dir=/dev/null/snapshots", "is not a directory"),
+        (&member, "--snapshot-dir=/dev/null/snapshots", "is not a directory"),
         (&member, "--audit-log=/no/such/audit", "existing directory"),
     ] {
         let (status, text) = check(identity, flag);

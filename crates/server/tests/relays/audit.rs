@@ -11,7 +11,7 @@ use crate::harness::{TestMember, get};
 async fn the_audit_log_of_a_relay_has_the_user_and_the_keys() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let flags = [&*format!("--audit-log={}", log.path().display()), "--audit-log-reads"];
-    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--stentor-member-id=0xa1"]).await;
+    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--member-id=0xa1"]).await;
     set_up(source.channel()).await;
     let pair = Pair::relay_with(source, "", &flags, |client| client.credentials("root", "root's")).await;
     // The relay sees only the first login.

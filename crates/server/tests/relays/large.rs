@@ -14,7 +14,7 @@ use crate::harness::TestMember;
 
 #[tokio::test(start_paused = true)]
 async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
-    let source = TestMember::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
+    let source = TestMember::start(&[CLUSTER, "--member-id=0xa1"]).await;
     let link = Link::default();
     let (route, port) = (link.clone(), source.port());
     let connect = move |_| std::future::ready(route.connect(|| port.connect()));
@@ -24,7 +24,7 @@ async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
     }
 
     // The member has the copy of an earlier run.
-    let member = TestMember::start(&[CLUSTER, "--stentor-member-id=0xf1"]).await;
+    let member = TestMember::start(&[CLUSTER, "--member-id=0xf1"]).await;
     let view = source.member.node.view();
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     let (mut pairs, revision) = (view.range(&all).unwrap().kvs, view.revision().get());

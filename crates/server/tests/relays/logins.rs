@@ -11,7 +11,7 @@ use crate::harness::TestMember;
 use crate::watch::client::metric;
 
 async fn pair() -> Pair {
-    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--stentor-member-id=0xa1"]).await;
+    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--member-id=0xa1"]).await;
     set_up(source.channel()).await;
     Pair::relay(source, |client| client.credentials("root", "root's")).await
 }

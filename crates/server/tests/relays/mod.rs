@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use crate::harness::{Setup, TestMember, get};
 use crate::watch::client::metric;
 
-const CLUSTER: &str = "--stentor-cluster-id=0xc1";
+const CLUSTER: &str = "--cluster-id=0xc1";
 /// Ids of the members, which show who has answered.
 const SOURCE: u64 = 0xa1;
 const RELAY: u64 = 0xf1;
@@ -43,7 +43,7 @@ struct Pair {
 
 impl Pair {
     async fn start() -> Pair {
-        let source = TestMember::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
+        let source = TestMember::start(&[CLUSTER, "--member-id=0xa1"]).await;
         Pair::relay(source, |client| client).await
     }
 
@@ -73,7 +73,7 @@ impl Pair {
         let connect = move |_| std::future::ready(route.connect(|| port.connect()));
         let client = credentials(Client::builder(["source:1"]).connector(connect)).build().unwrap();
         let mut layer = None;
-        let setup = Setup::new(&[&[CLUSTER, "--stentor-member-id=0xf1"], flags].concat());
+        let setup = Setup::new(&[&[CLUSTER, "--member-id=0xf1"], flags].concat());
         let relay = setup
             .start_with(|member| {
                 let relay =

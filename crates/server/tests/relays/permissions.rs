@@ -20,7 +20,7 @@ use crate::watch::client::{Watching, key};
 
 /// Starts a relay of a cluster in which `alice` may access the keys from `a` to `c`.
 async fn pair() -> Pair {
-    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--stentor-member-id=0xa1"]).await;
+    let source = TestMember::start(&["--bcrypt-cost=4", CLUSTER, "--member-id=0xa1"]).await;
     set_up(source.channel()).await;
     Pair::relay(source, |client| client.credentials("root", "root's")).await
 }

@@ -13,7 +13,7 @@ use crate::watch::client::{HISTORY_READS, STREAMS, WATCHERS, Watching, everythin
 
 /// Starts a relay of the keys that begin with `b`, at revision 3.
 async fn pair() -> Pair {
-    let source = TestMember::start(&[CLUSTER, "--stentor-member-id=0xa1"]).await;
+    let source = TestMember::start(&[CLUSTER, "--member-id=0xa1"]).await;
     source.put("b", "inside").await;
     source.put("a", "outside").await;
     Pair::relay_prefix(source, "b", |client| client).await

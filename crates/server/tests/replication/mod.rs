@@ -318,7 +318,7 @@ async fn a_log_in_memory_does_not_keep_a_second_copy_of_the_data() {
 
 #[tokio::test(start_paused = true)]
 async fn keep_log_preserves_the_files_of_deleted_entries() {
-    let log = Reading::of(Arc::new(log_after_writes(&["--stentor-keep-log"]).await)).unwrap().unwrap();
+    let log = Reading::of(Arc::new(log_after_writes(&["--keep-log"]).await)).unwrap().unwrap();
     // The initial membership counts as the first entry.
     let spans: Vec<_> = log.spans().iter().map(|span| (span.first(), span.last() > WRITES)).collect();
     assert_eq!(spans, [(2, true)]);

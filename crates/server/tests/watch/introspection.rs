@@ -83,7 +83,7 @@ async fn introspection_lists_the_slowest_watchers_first() {
 
 #[tokio::test(start_paused = true)]
 async fn metrics_report_slow_watchers() {
-    let server = TestMember::start(&["--stentor-slow-watcher-time=3s"]).await;
+    let server = TestMember::start(&["--slow-watcher-time=3s"]).await;
     server.put("a", "first").await;
     let mut connection = Connection::open(&server, 16 << 10).await;
     let mut stalled = stalled(&server, &mut connection).await;

@@ -62,7 +62,8 @@ impl Servers {
 
     /// Runs rounds of a row, each on newly started servers. Failed rounds don't affect the others.
     pub(crate) async fn compare(&self, row: &Row, size: Size, rounds: u32, origin: Origin) -> Outcome {
-        let (mut ours, mut theirs) = (Rounds::default(), Rounds::default());
+        let mut ours = Rounds::default();
+        let mut theirs = Rounds::default();
         let mut sides = vec![("server", self.server.as_deref(), &mut ours)];
         let peer = self.peer.as_deref().or(self.kine.as_deref().filter(|_| row.setup == Setup::Postgres));
         if peer.is_some() && row.has_peer {
@@ -78,7 +79,8 @@ impl Servers {
             // Alternate the order, so that changes of the machine affect both servers.
             sides.reverse();
         }
-        let (server, peer) = (ours.median(), theirs.median());
+        let server = ours.median();
+        let peer = theirs.median();
         let failures = [ours.failures, theirs.failures].concat();
         Outcome { row: row.name.to_owned(), origin, server, peer, failures, remarks: theirs.remarks }
     }

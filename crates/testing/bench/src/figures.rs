@@ -79,7 +79,8 @@ impl Figures {
 
     /// Adds a count. Any value other than `wanted` means a server error.
     pub(crate) fn exactly(&mut self, name: impl Into<String>, count: u64, wanted: u64) {
-        let (value, wanted) = (count as f64, Some(wanted as f64));
+        let value = count as f64;
+        let wanted = Some(wanted as f64);
         self.0.push(Figure { name: name.into(), unit: Unit::Count, value, spread: None, wanted });
     }
 

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn evaluates_each_kind_of_limit() {
-        let (mut ours, mut theirs) = (Figures::default(), Figures::default());
+        let mut ours = Figures::default();
+        let mut theirs = Figures::default();
         for (name, value) in [("a", 1.0), ("b", 30.0), ("c", 40.0)] {
             ours.push(name, Unit::Count, value);
         }

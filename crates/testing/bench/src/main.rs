@@ -95,7 +95,8 @@ fn main() -> Result<()> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
     load::block_on(async {
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         let mut hangup = signal(SignalKind::hangup())?;
         // Dropping the run kills its servers and removes their data.
         tokio::select! {
@@ -120,7 +121,8 @@ async fn run(cli: &Cli) -> Result<()> {
     let of_suite = || ROWS.iter().filter(|row| suite.includes(row)).collect();
     let origin = Origin::here(cli.commit.clone(), cli.servers.describe_peers()?)?;
     println!("{origin}");
-    let (names, mut outcomes) = (["server", "peer"], Vec::new());
+    let names = ["server", "peer"];
+    let mut outcomes = Vec::new();
     for row in if cli.rows.is_empty() { of_suite() } else { cli.rows.clone() } {
         let outcome = cli.servers.compare(row, size, rounds, origin.clone()).await;
         println!("\n{}\n{}", row.name, report::figures(&outcome, names).aligned());

@@ -29,7 +29,8 @@ impl Origin {
     /// Describes this machine, whose servers store their data in the temporary directory.
     pub(crate) fn here(commit: Option<String>, peer: Option<String>) -> Result<Origin> {
         let read = |path| fs::read_to_string(path).with_context(|| format!("cannot read {path}"));
-        let (memory, processors) = (read("/proc/meminfo")?, read("/proc/cpuinfo")?);
+        let memory = read("/proc/meminfo")?;
+        let processors = read("/proc/cpuinfo")?;
         let kilobytes: f64 = field(&memory, "MemTotal").context("no MemTotal")?.trim_end_matches(" kB").parse()?;
         let mounts = read("/proc/self/mounts")?;
         let file_system =
@@ -76,7 +77,8 @@ fn file_system<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
 }
 
 fn sync_micros() -> Result<f64> {
-    let (mut file, mut times) = (tempfile::tempfile()?, Vec::new());
+    let mut file = tempfile::tempfile()?;
+    let mut times = Vec::new();
     for _ in 0..101 {
         let start = Instant::now();
         file.write_all(&[7; 512])?;

@@ -160,7 +160,8 @@ fn results(outcomes: &[Outcome], peer: &str) -> Result<String> {
         goals(outcomes, names, Size::Full)?.markdown()
     );
     for outcome in outcomes {
-        let (row, origin) = (&outcome.row, outcome.origin.brief());
+        let row = &outcome.row;
+        let origin = outcome.origin.brief();
         text += &format!("\n### `{row}`\n\nMeasured {origin}.\n\n{}", figures(outcome, names).markdown());
         // Further lines may be the log of a failed server.
         let notes = outcome.failures.iter().chain(&outcome.remarks).filter_map(|note| note.lines().next());

@@ -58,7 +58,8 @@ impl Target {
     }
 
     fn empty() -> Target {
-        let (endpoints, servers) = (Vec::new(), Vec::new());
+        let endpoints = Vec::new();
+        let servers = Vec::new();
         Target {
             endpoints,
             servers,
@@ -88,7 +89,8 @@ impl Target {
             administrator.add_user("app", Some(PASSWORD), "app").await?;
             target.endpoints[0].token = Some(administrator.enable("app").await?);
         }
-        let (relay_binary, is_stentor) = (Some(stentor.to_owned()), Version::of(binary)?.stentor);
+        let relay_binary = Some(stentor.to_owned());
+        let is_stentor = Version::of(binary)?.stentor;
         Ok(Target { relay_binary, is_stentor, _certificates: certificates, ..target })
     }
 
@@ -220,7 +222,10 @@ impl Target {
     /// Runs `work`, and returns its result with the resources that were used meanwhile.
     pub(crate) async fn measure<T>(&self, work: impl Future<Output = Result<T>>) -> Result<(T, Used)> {
         let database_cpu = || self.database.as_ref().map_or(Ok(Duration::ZERO), Database::cpu);
-        let (before, database, own, start) = (self.cpu()?, database_cpu()?, Cpu::own()?, Instant::now());
+        let before = self.cpu()?;
+        let database = database_cpu()?;
+        let own = Cpu::own()?;
+        let start = Instant::now();
         let result = work.await?;
         let members = self.cpu()?.iter().zip(&before).map(|(now, before)| now.since(before)).collect();
         let own = Cpu::own()?.since(&own);

@@ -146,7 +146,8 @@ impl History {
 
     /// Checks the history against the logs of several [lineages](crate::lineages).
     pub fn check_lineages(&self, logs: &[Log]) -> Checked {
-        let (mut wrong, mut expiries) = (Vec::new(), 0);
+        let mut wrong = Vec::new();
+        let mut expiries = 0;
         let mut by_revision: BTreeMap<i64, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.operations {
             if let Some((revision, _)) = operation.answer {

@@ -106,7 +106,8 @@ impl Seen {
     fn take(&mut self, response: &WatchResponse, header: i64) -> Result<(), String> {
         ensure!(!response.fragment || self.request.fragment, "a fragment that was not requested");
         for event in &response.events {
-            let (revision, before) = (revision_of(event), self.last());
+            let revision = revision_of(event);
+            let before = self.last();
             let may_be_same = self.events.len() > self.complete;
             ensure!(revision > before || may_be_same && revision == before, "revision {revision} after {before}");
             ensure!(revision >= self.start(), "revision {revision}, below the start at {}", self.start());
@@ -157,7 +158,8 @@ impl Seen {
         match &self.cancel {
             None if is_settled => checker.check_progress(log.revision, "the settled stream"),
             Some(cancel) if cancel.compact_revision != 0 => {
-                let (at, next) = (cancel.compact_revision, self.next());
+                let at = cancel.compact_revision;
+                let next = self.next();
                 ensure!(log.may_have_compacted_at(at), "cancelled by a compaction at {at} that never happened");
                 ensure!(next < at, "cancelled by a compaction at {at}, but it needed only {next}");
                 ensure!(cancel.cancel_reason.is_empty(), "a compaction with a reason: {cancel:?}");
@@ -231,7 +233,8 @@ impl Ledger {
     /// Description of the violation.
     pub fn took(&mut self, response: &WatchResponse) -> Result<(), String> {
         let header = response.header.ok_or("a response without a header")?.revision;
-        let (id, has_events) = (response.watch_id, !response.events.is_empty());
+        let id = response.watch_id;
+        let has_events = !response.events.is_empty();
         if let Some(open) = self.fragment_of {
             ensure!(open == id && has_events, "{response:?} between fragments of {open}");
         }

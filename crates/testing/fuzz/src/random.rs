@@ -60,7 +60,8 @@ pub fn run(target: &Target, budget: Budget) -> Tally {
         assert_eq!(outcome, Outcome::Accepted, "{}: a sample is refused: {}", target.name, sample.escape_ascii());
     }
     let mut inputs = Inputs::new(seed, samples);
-    let (start, mut tally) = (Instant::now(), Tally::default());
+    let start = Instant::now();
+    let mut tally = Tally::default();
     while budget.is_left(tally.accepted + tally.refused, target.cost, start) {
         let input = inputs.next_input();
         match run_input(target, &input, &format!("seed {seed}, input {}", tally.accepted + tally.refused)) {

@@ -135,7 +135,8 @@ fn read(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body)?;
-    let (method, target) = (method.to_owned(), target.to_owned());
+    let method = method.to_owned();
+    let target = target.to_owned();
     Ok(String::from_utf8(body).ok().map(|body| Request { method, target, body }))
 }
 

@@ -329,7 +329,9 @@ mod tests {
 
     #[test]
     fn counters_run_out_and_chains_continue() {
-        let (print, off, value) = (Some(Action::Print), Some(Action::Off), Some(Action::Return("x".into())));
+        let print = Some(Action::Print);
+        let off = Some(Action::Off);
+        let value = Some(Action::Return("x".into()));
         assert_eq!(passes("2*print", 4), [print.clone(), print.clone(), None, None]);
         let chain = r#"1*off->2*return("x")->print"#;
         assert_eq!(passes(chain, 5), [off, value.clone(), value, print.clone(), print]);

@@ -62,13 +62,15 @@ pub trait Cluster: Send + Sync {
 
     /// Puts a pair through a member, and returns the revision.
     fn put(&self, member: usize, key: &str, value: &str) -> BoxFuture<'static, Result<i64, Status>> {
-        let (mut kv, request) = (self.kv(member), put(key, value));
+        let mut kv = self.kv(member);
+        let request = put(key, value);
         Box::pin(async move { Ok(revision(kv.put(request).await?.into_inner().header)) })
     }
 
     /// Reads a key through a member, linearizably.
     fn get(&self, member: usize, key: &str) -> BoxFuture<'static, Result<Option<String>, Status>> {
-        let (mut kv, request) = (self.kv(member), get(key));
+        let mut kv = self.kv(member);
+        let request = get(key);
         Box::pin(async move {
             let pairs = kv.range(request).await?.into_inner().kvs;
             Ok(pairs.first().map(|pair| String::from_utf8_lossy(&pair.value).into_owned()))

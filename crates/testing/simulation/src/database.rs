@@ -96,10 +96,12 @@ impl Link {
 pub(crate) fn connect(world: &World, host: usize, random: &mut Random) -> Option<Arc<Connection>> {
     let mut state = world.lock();
     let database = state.database.as_mut()?;
-    let (connection, link) = (database.service.connect(), &mut database.links[host]);
+    let connection = database.service.connect();
+    let link = &mut database.links[host];
     link.connection = Arc::downgrade(&connection);
     link.set_fault(link.fault.filter(|(fault, _)| !matches!(fault, LinkFault::Deposed(_))));
-    let (world, mut random) = (world.clone(), random.fork());
+    let world = world.clone();
+    let mut random = random.fork();
     connection.set_fates(move || fate(&mut world.lock(), host, &mut random));
     Some(connection)
 }
@@ -148,7 +150,8 @@ pub(crate) struct DatabaseFaults {
 impl DatabaseFaults {
     pub(crate) fn new(mut random: Random) -> DatabaseFaults {
         // The first fault may hit members that are creating the journal.
-        let (next_at, interval_factor) = (random.millis(0, 3_000), random.between(1, 3) as u32);
+        let next_at = random.millis(0, 3_000);
+        let interval_factor = random.between(1, 3) as u32;
         DatabaseFaults {
             random,
             next_at,
@@ -244,7 +247,8 @@ impl DatabaseFaults {
         state: &mut State,
         disruptions: &mut Disruptions,
     ) {
-        let (end, reached) = (database.end(), &mut state.reached);
+        let end = database.end();
+        let reached = &mut state.reached;
         let is_ahead = matches!(fault, ServerFault::Unreplicated(_, standby) if standby != end);
         reached.journal_cancelled_waits +=
             u64::from(is_ahead && matches!(fault, ServerFault::Unreplicated(Replication::Cancelled, _)));

@@ -119,7 +119,9 @@ pub(crate) fn differences(state: &State) -> Vec<String> {
     let nodes = state.members();
     let contents = nodes.map(|node| {
         let view = node.view();
-        let (id, applied, revision) = (node.identity().member_id, view.applied(), view.revision().get());
+        let id = node.identity().member_id;
+        let applied = view.applied();
+        let revision = view.revision().get();
         StoreContent { id, applied, revision, content: content(&view) }
     });
     differing(&contents.collect::<Vec<_>>(), state.log().revision)

@@ -193,7 +193,8 @@ impl Faults {
     }
 
     fn draw(&mut self, world: &World) -> (Fault, Duration) {
-        let (link, member) = (self.link(world), self.member());
+        let link = self.link(world);
+        let member = self.member();
         let kind = self.random.below(26);
         if kind >= 22 {
             let member = self.leader_or(world, member);

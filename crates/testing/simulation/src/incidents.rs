@@ -162,11 +162,14 @@ impl Incidents {
     fn begin_or_end(&mut self, now: Duration, state: &mut State, disruptions: &mut Disruptions) {
         if let Some(begun) = self.begun.take() {
             disruptions.faults.push((begun, now));
-            (state.has_incident, self.next_at) = (false, now + self.random.millis(500, 5_000));
+            state.has_incident = false;
+            self.next_at = now + self.random.millis(500, 5_000);
         } else if now > self.until || self.theme == Theme::None {
             self.next_at = Duration::MAX;
         } else if let Some(steps) = self.plan(now, state) {
-            (self.steps, self.begun, state.has_incident) = (steps.into(), Some(now), true);
+            self.steps = steps.into();
+            self.begun = Some(now);
+            state.has_incident = true;
         } else {
             self.next_at = now + POLL_INTERVAL;
         }
@@ -418,7 +421,8 @@ impl Incidents {
 
     /// An older copy of a whole directory looks like a member that lags. Only a member that remembers more reveals it.
     fn roll_back(&mut self, state: &mut State, host: usize) -> turmoil::Result<bool> {
-        let (disks, starts) = (&state.hosts[host].disks, state.hosts[host].starts);
+        let disks = &state.hosts[host].disks;
+        let starts = state.hosts[host].starts;
         let (promised, starts_then) = match self.promised {
             Some(promised) => promised,
             None => {

@@ -60,7 +60,8 @@ pub(crate) fn share(jobs: u64, runs: u64) -> Result<Summary> {
         });
     }
     drop(lines);
-    let (mut found, mut done) = (Summary::default(), 0);
+    let mut found = Summary::default();
+    let mut done = 0;
     for line in printed {
         if line == RUN {
             done += 1;

@@ -39,7 +39,8 @@ async fn use_lease(world: &World, name: &str, calls: &Calls, random: &mut Random
     let renewed_at = now();
     let request = LeaseGrantRequest { ttl: random.between(1, 5) as i64, id: 0 };
     let granted = answer(LeaseClient::new(any(random)?).lease_grant(request)).await?;
-    let (id, ttl) = (granted.id, Duration::from_secs(granted.ttl.unsigned_abs()));
+    let id = granted.id;
+    let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
     {
         let mut state = world.lock();
         let lineage = state.lineages.number(granted.header.unwrap_or_default().revision);

@@ -162,7 +162,8 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         has_started: false.into(),
     });
     let adapt = |storage| Storage { received: received.clone(), ..storage };
-    let (last_repair, was_damaged) = (identity(&disks).and_then(|identity| identity.repair), damage.is_some());
+    let last_repair = identity(&disks).and_then(|identity| identity.repair);
+    let was_damaged = damage.is_some();
     let server = match Instance::start(&disks, &config, environment, damage, &adapt).await {
         Ok(server) => server,
         // The contacted member may not know of the addition yet.
@@ -194,8 +195,11 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         state.trace_event(now(), format_args!("m{number} starts at {:?}", node.view().applied()));
         state.count_metrics(number, Some(server.metrics.clone()));
         let host = &mut state.hosts[number];
-        (host.node, host.end) = (Arc::downgrade(node), end.clone());
-        (host.damage, host.has_lost_power, host.forces_new_cluster) = (None, false, false);
+        host.node = Arc::downgrade(node);
+        host.end = end.clone();
+        host.damage = None;
+        host.has_lost_power = false;
+        host.forces_new_cluster = false;
     }
     let _checker = ReplicaChecker::follow(world, number, node.store());
     let serving = async {
@@ -210,7 +214,8 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
             member.set_serving().await;
             let mut state = world.lock();
             state.trace_event(now(), format_args!("m{number} serves"));
-            (state.hosts[number].is_serving, state.hosts[number].has_served) = (true, true);
+            state.hosts[number].is_serving = true;
+            state.hosts[number].has_served = true;
         }
         std::future::pending().await
     };

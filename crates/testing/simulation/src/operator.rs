@@ -168,7 +168,8 @@ fn start_added(world: &World, members: &BTreeMap<usize, Member>) {
     let cluster = members.iter().map(in_cluster).collect::<Vec<_>>().join(",");
     let mut state = world.lock();
     let is_initial = cluster == member::initial_cluster(state.settings.members);
-    (state.is_reconfiguring, state.changed_cluster) = (false, (!is_initial).then(|| cluster.clone()));
+    state.is_reconfiguring = false;
+    state.changed_cluster = (!is_initial).then(|| cluster.clone());
     for number in members.keys() {
         let Some(host) = state.hosts.get_mut(*number) else { continue };
         // A member that can't join may have an outdated list of members.

@@ -8,7 +8,7 @@ use stentor_checks::random::Random;
 use stentor_client::{Client, ClientBuilder, Endpoint};
 use stentor_node::{Disks, Node};
 use stentor_proto::etcdserverpb::RangeRequest;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_relay::requests::Requests;
 use stentor_relay::{CopyError, PromotionSettings, Source};
 use stentor_server::instance::Instance;
@@ -154,7 +154,8 @@ impl State {
             error => return Err(format!("m{number} gives up its copy at revision {revision}: {error}").into()),
         }
         let host = self.hosts.get_mut(number).ok_or("no such host")?;
-        (host.disks, host.needs_restart) = (Disks::new(), true);
+        host.disks = Disks::new();
+        host.needs_restart = true;
         Ok(())
     }
 }
@@ -169,13 +170,14 @@ pub(crate) fn unconverged(state: &State) -> Vec<String> {
             unconverged.push(format!("m{number} is not ready"));
             continue;
         };
-        let content = |node: &Node, keys: KeyRange| {
-            let ((key, range_end), view) = (keys.to_wire(), node.view());
+        let content = |node: &Node, keys: KeyInterval| {
+            let (key, range_end) = keys.to_wire();
+            let view = node.view();
             let pairs = view.range(&RangeRequest { key, range_end, ..RangeRequest::default() }).ok()?.kvs;
             Some((node.identity().cluster_id, view.revision(), pairs))
         };
-        let copy = content(&node, KeyRange::all());
-        if copy.is_none() || copy != content(&member, KeyRange::prefix(relay.prefix)) {
+        let copy = content(&node, KeyInterval::all());
+        if copy.is_none() || copy != content(&member, KeyInterval::prefix(relay.prefix)) {
             unconverged.push(format!("m{number} differs from the cluster at revision {}", node.view().revision()));
         } else if node.view().compacted() < member.view().compacted() {
             unconverged.push(format!("m{number} keeps history that the cluster has compacted"));

@@ -7,7 +7,7 @@ use stentor_checks::log::{Pair, Published};
 use stentor_checks::perform::pairs;
 use stentor_mvcc::{Commit, Observer, Record};
 use stentor_proto::etcdserverpb::RangeRequest;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_state::{Store, View};
 
 use crate::world::{State, World, now};
@@ -33,7 +33,8 @@ impl ReplicaChecker {
 
     fn check(&self, check: impl FnOnce(&mut State, &View) -> Result<(), String>) {
         let Some(store) = self.store.upgrade() else { return };
-        let (view, mut state) = (store.view(), self.world.lock());
+        let view = store.view();
+        let mut state = self.world.lock();
         if state.reuses_revisions {
             return;
         }
@@ -143,7 +144,7 @@ impl State {
     fn begin_lineage(&mut self, base: i64, view: &View) -> Result<(), String> {
         let (origin, is_stray) =
             self.next_lineage.take().ok_or_else(|| format!("a lineage that nobody asked for begins at {base}"))?;
-        let (key, range_end) = KeyRange::all().to_wire();
+        let (key, range_end) = KeyInterval::all().to_wire();
         let all = view.range(&RangeRequest { key, range_end, revision: base, ..RangeRequest::default() });
         let pairs = pairs(&all.map_err(|error| error.to_string())?.kvs).map_err(|error| error.to_string())?;
         self.trace_event(now(), format_args!("a lineage begins at revision {base}"));

@@ -27,7 +27,8 @@ impl Backup {
     /// Returns the revision of the backup, and a directory after `stentorctl snapshot restore`.
     pub(crate) fn restore(&self, how: &Restore) -> Result<(i64, Disks), Box<dyn Error>> {
         let original = self.open()?;
-        let (mut reader, mut bytes) = (original.snapshot("simulated")?, Vec::new());
+        let mut reader = original.snapshot("simulated")?;
+        let mut bytes = Vec::new();
         while let Some(chunk) = reader.next_chunk(1 << 20)? {
             bytes.extend_from_slice(&chunk);
         }

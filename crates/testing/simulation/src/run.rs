@@ -141,7 +141,8 @@ struct Run {
 impl Run {
     fn new(seed: u64, mode: Mode) -> Run {
         let mut random = Random::new(seed);
-        let (is_cluster, with_relays) = (mode == Mode::Cluster, mode == Mode::Relays);
+        let is_cluster = mode == Mode::Cluster;
+        let with_relays = mode == Mode::Relays;
         let scale = match mode {
             Mode::Cluster | Mode::Rollbacks => CLUSTER,
             Mode::Relays => RELAYS,
@@ -233,7 +234,8 @@ impl Run {
         }
         {
             let mut state = self.world.lock();
-            (state.quiet, state.closing) = (true, true);
+            state.quiet = true;
+            state.closing = true;
         }
         let until = self.sim.elapsed() + CATCH_UP_TIMEOUT;
         while self.sim.elapsed() < until {

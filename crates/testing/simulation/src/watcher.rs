@@ -126,7 +126,8 @@ fn seen(event: &stentor_client::WatchEvent) -> WatchEvent {
         Prev::Compacted => PreviousPair::Unknown,
         Prev::Value(kv) => PreviousPair::Pair(kv.key().to_vec(), pair(kv)),
     };
-    let (key, revision) = (event.kv().key().to_vec(), event.revision().get());
+    let key = event.kv().key().to_vec();
+    let revision = event.revision().get();
     WatchEvent { key, revision, after: event.is_put().then(|| pair(event.kv())), before }
 }
 
@@ -224,7 +225,8 @@ pub(crate) async fn run(
     }
     let calls = Calls::new(members)?;
     for program in 0..programs {
-        let (name, workload) = (format!("c{number}.p{program}"), Workload::new(random.fork()));
+        let name = format!("c{number}.p{program}");
+        let workload = Workload::new(random.fork());
         tokio::spawn(programs::run(world.clone(), name, calls.clone(), workload, random.fork()));
     }
     tokio::spawn(leases::run(world.clone(), format!("c{number}.l"), calls, random.fork()));
@@ -240,10 +242,15 @@ async fn follow(world: World, client: Client, number: usize, slot: usize, mut ra
                 return;
             }
             let options = WatchOptions::draw(&mut random, state.log().revision, state.log().compacted());
-            let (name, requested_at) = (format!("c{number}.{slot}.{run}"), now());
+            let name = format!("c{number}.{slot}.{run}");
+            let requested_at = now();
             state.trace_event(requested_at, format_args!("{name} requests {options:?}"));
             let requested_revision = if state.may_miss_fence(requested_at) { 0 } else { state.history.known };
-            let (created, items, position, leaderless, end) = (None, Vec::new(), None, None, None);
+            let created = None;
+            let items = Vec::new();
+            let position = None;
+            let leaderless = None;
+            let end = None;
             let record = Record {
                 name,
                 options: options.clone(),

@@ -142,8 +142,12 @@ pub(crate) struct Host {
 impl Host {
     /// Gives a host that is not running another purpose.
     pub(crate) fn replace(&mut self, role: Role, disks: Disks) {
-        (self.role, self.disks, self.damage) = (role, disks, None);
-        (self.has_served, self.is_harmed, self.forces_new_cluster) = (false, false, false);
+        self.role = role;
+        self.disks = disks;
+        self.damage = None;
+        self.has_served = false;
+        self.is_harmed = false;
+        self.forces_new_cluster = false;
     }
 
     pub(crate) fn has_served_as_member(&self) -> bool {

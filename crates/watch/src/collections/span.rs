@@ -1,6 +1,6 @@
 //! A compact key range: one allocation, classified by how it can be indexed.
 
-use stentor_proto::{KeyRange, RangeEnd};
+use stentor_proto::{KeyInterval, RangeEnd};
 
 /// Kinds of range, by how they are indexed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -28,7 +28,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    pub(crate) fn of(range: &KeyRange) -> Span {
+    pub(crate) fn of(range: &KeyInterval) -> Span {
         let start = range.start();
         let (kind, bytes) = match range.end() {
             RangeEnd::Single => (SpanKind::Key, start.to_vec()),
@@ -40,13 +40,13 @@ impl Span {
         Span { bytes: bytes.into(), start_len: start.len() as u32, kind }
     }
 
-    pub(crate) fn range(&self) -> KeyRange {
+    pub(crate) fn range(&self) -> KeyInterval {
         let start = self.start().to_vec();
         match self.kind {
-            SpanKind::Key => KeyRange::key(start),
-            SpanKind::Prefix => KeyRange::prefix(start),
-            SpanKind::From => KeyRange::from_key(start),
-            SpanKind::Interval => KeyRange::interval(start, self.rest().to_vec()),
+            SpanKind::Key => KeyInterval::key(start),
+            SpanKind::Prefix => KeyInterval::prefix(start),
+            SpanKind::From => KeyInterval::from_key(start),
+            SpanKind::Interval => KeyInterval::interval(start, self.rest().to_vec()),
         }
     }
 
@@ -128,14 +128,14 @@ mod tests {
     #[test]
     fn span_keeps_its_range() {
         let ranges = [
-            (KeyRange::key("a"), SpanKind::Key),
-            (KeyRange::prefix("a"), SpanKind::Prefix),
-            (KeyRange::prefix(vec![b'a', 0xff, 0xff]), SpanKind::Prefix),
-            (KeyRange::prefix(vec![0xff, 0xff]), SpanKind::From),
-            (KeyRange::from_key("a"), SpanKind::From),
-            (KeyRange::interval("a", "c"), SpanKind::Interval),
-            (KeyRange::interval("a", "aa"), SpanKind::Interval),
-            (KeyRange::interval("ab", "b"), SpanKind::Interval),
+            (KeyInterval::key("a"), SpanKind::Key),
+            (KeyInterval::prefix("a"), SpanKind::Prefix),
+            (KeyInterval::prefix(vec![b'a', 0xff, 0xff]), SpanKind::Prefix),
+            (KeyInterval::prefix(vec![0xff, 0xff]), SpanKind::From),
+            (KeyInterval::from_key("a"), SpanKind::From),
+            (KeyInterval::interval("a", "c"), SpanKind::Interval),
+            (KeyInterval::interval("a", "aa"), SpanKind::Interval),
+            (KeyInterval::interval("ab", "b"), SpanKind::Interval),
         ];
         let keys: [&[u8]; 10] =
             [b"a", b"a\0", b"a\xff\xff", b"a\xff\xff\0", b"ab", b"b", b"", b"\xff\xff\xff", b"c", b"aa"];
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn a_long_prefix_counts_the_same_as_its_interval() {
         for (suffix, bytes) in [(&b""[..], 1_200), (b"\xff\xff", 1_202)] {
-            let span = Span::of(&KeyRange::prefix([&[b'a'; 600][..], suffix].concat()));
+            let span = Span::of(&KeyInterval::prefix([&[b'a'; 600][..], suffix].concat()));
             assert_eq!((span.long_bytes(), span.into_interval().long_bytes()), (bytes, bytes));
         }
     }

@@ -190,7 +190,7 @@ mod tests {
 
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
-    use stentor_proto::KeyRange;
+    use stentor_proto::KeyInterval;
 
     use super::*;
 
@@ -219,8 +219,8 @@ mod tests {
 
     fn interval(start: Vec<u8>, end: Option<Vec<u8>>) -> Span {
         let range = match end {
-            Some(end) => KeyRange::interval(start, end),
-            None => KeyRange::from_key(start),
+            Some(end) => KeyInterval::interval(start, end),
+            None => KeyInterval::from_key(start),
         };
         Span::of(&range).into_interval()
     }
@@ -231,8 +231,12 @@ mod tests {
         let text = |random: &mut SmallRng| -> Vec<u8> {
             (0..random.random_range(1..4)).map(|_| random.random_range(b'a'..b'e')).collect()
         };
-        let (mut tree, mut all, mut there) = (IntervalTree::default(), All::default(), Vec::new());
-        let (mut found_any, mut replaced, mut equal) = (0, 0, 0);
+        let mut tree = IntervalTree::default();
+        let mut all = All::default();
+        let mut there = Vec::new();
+        let mut found_any = 0;
+        let mut replaced = 0;
+        let mut equal = 0;
         for item in 0..6000u32 {
             let start = text(random);
             let end = random.random_bool(0.8).then(|| text(random)).filter(|end| *end > start);
@@ -275,7 +279,8 @@ mod tests {
     #[test]
     fn interval_tree_stays_shallow_for_sorted_intervals() {
         let keyed = RandomState::new();
-        let (mut tree, mut all) = (IntervalTree::default(), All::default());
+        let mut tree = IntervalTree::default();
+        let mut all = All::default();
         for item in 0..20_000u32 {
             let span = interval(format!("{item:06}").into(), Some(format!("{item:06}!").into()));
             let priority = keyed.hash_one(&span) as u32;

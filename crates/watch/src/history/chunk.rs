@@ -104,7 +104,8 @@ impl<'a> Events<'a> {
     ) -> Result<Events<'a>, InternalError> {
         let is_inside = positions.last().is_none_or(|last| (*last as usize) < chunk.records.len());
         if !is_inside || prev_kvs.is_some_and(|prev_kvs| prev_kvs.len() != positions.len()) {
-            let (end, pairs) = (positions.last(), prev_kvs.map(<[PrevKv]>::len));
+            let end = positions.last();
+            let pairs = prev_kvs.map(<[PrevKv]>::len);
             let changes = chunk.records.len();
             return Err(InternalError::report(format_args!(
                 "{} positions up to {end:?} and {pairs:?} previous pairs, in a chunk of {changes} changes",
@@ -232,7 +233,8 @@ impl Chunk {
         selection.to = to.min(self.to);
         let start = self.records.partition_point(|r| r.id.revision < from);
         let few = if self.by_key.get().is_some() { MAX_SCANNED_IF_SORTED } else { MAX_SCANNED };
-        let (mut bytes, mut unwanted) = (0, 0);
+        let mut bytes = 0;
+        let mut unwanted = 0;
         let mut last = Revision::ZERO;
         for (at, record) in self.records.iter().enumerate().skip(start) {
             if record.id.revision > to {

@@ -40,7 +40,9 @@ impl Remaining {
     /// Reads matching changes until there are enough bytes.
     pub(crate) fn read(&self, history: &dyn HistoryView) -> Result<Excerpt, ReadFailure> {
         ensure_kept(history, self.from.revision)?;
-        let (mut records, mut bytes, mut end) = (Vec::new(), 0, self.from);
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut end = self.from;
         history.changes(self.from, self.last.revision, &mut |record: Record| {
             if record.id > self.last || bytes >= self.enough {
                 return ControlFlow::Break(());

@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use stentor_mvcc::{ChangeId, Error, Extension, Record, Store, View};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 /// Provides the events that are no longer in memory.
 pub trait History: Send + Sync + 'static {
@@ -44,7 +44,7 @@ pub trait HistoryView: Send {
     /// not block, and must take a time in proportion to `limit` at most.
     ///
     /// `None` means that there are more than `limit`, or that only a scan can find them, which is the default.
-    fn changes_since(&self, _range: &KeyRange, _from: Revision, _limit: usize) -> Option<Vec<ChangeId>> {
+    fn changes_since(&self, _range: &KeyInterval, _from: Revision, _limit: usize) -> Option<Vec<ChangeId>> {
         None
     }
 
@@ -109,7 +109,7 @@ impl HistoryView for View {
         Ok(())
     }
 
-    fn changes_since(&self, range: &KeyRange, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
+    fn changes_since(&self, range: &KeyInterval, from: Revision, limit: usize) -> Option<Vec<ChangeId>> {
         self.index().changes_since(range, from, limit)
     }
 

@@ -47,7 +47,8 @@ pub(crate) struct Measurement {
 impl Outline {
     /// Adds the next change of the revision.
     pub(crate) fn push(&mut self, record: &Record) {
-        let (key, id) = (record.key(), record.id);
+        let key = record.key();
+        let id = record.id;
         self.unix_ms = record.time_unix_ms;
         let Some(run) = self.runs.last_mut().filter(|run| &run.last_key[..] < key) else {
             return self.runs.push(Run { samples: vec![(key.into(), id)], last_key: key.into(), last: id });

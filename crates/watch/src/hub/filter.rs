@@ -13,7 +13,7 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Found;
 use slab::Slab;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 
 use crate::collections::span::{Span, SpanKind};
 use crate::collections::tree::{IntervalTree, Spans};
@@ -346,7 +346,8 @@ impl Intervals {
                 self.put(stream, span, keyed);
             }
             StreamIntervals::Each(spans) => {
-                let (old, count) = (std::mem::take(spans), MAX_INTERVALS + 1);
+                let old = std::mem::take(spans);
+                let count = MAX_INTERVALS + 1;
                 let cover = old.iter().fold(span, |cover, span| union(&cover, span));
                 *own = StreamIntervals::Cover(cover.clone(), count);
                 old.iter().for_each(|span| self.take(stream, span));
@@ -429,8 +430,8 @@ impl Intervals {
 fn union(a: &Span, b: &Span) -> Span {
     let start = a.start().min(b.start()).to_vec();
     let range = match (a.end(), b.end()) {
-        (Some(a), Some(b)) => KeyRange::interval(start, a.max(b).to_vec()),
-        _ => KeyRange::from_key(start),
+        (Some(a), Some(b)) => KeyInterval::interval(start, a.max(b).to_vec()),
+        _ => KeyInterval::from_key(start),
     };
     Span::of(&range).into_interval()
 }
@@ -460,15 +461,15 @@ mod tests {
         };
         let filter = Filter::default();
         let mut all: BTreeSet<(u32, Vec<u8>)> = BTreeSet::new();
-        let mut ranges: Vec<(u32, KeyRange)> = Vec::new();
+        let mut ranges: Vec<(u32, KeyInterval)> = Vec::new();
         let mut matches = 0;
         for step in 0..20_000 {
             let stream = random.random_range(0..8);
             let range = match random.random_range(0..8) {
-                0..3 => KeyRange::key(text(random)),
-                3..6 => KeyRange::prefix(text(random)),
-                6 => KeyRange::from_key(text(random)),
-                _ => KeyRange::interval(text(random), text(random)),
+                0..3 => KeyInterval::key(text(random)),
+                3..6 => KeyInterval::prefix(text(random)),
+                6 => KeyInterval::from_key(text(random)),
+                _ => KeyInterval::interval(text(random), text(random)),
             };
             let (start, end) = range.to_wire();
             let name = (stream, [&start[..], b"|", &end[..]].concat());
@@ -501,12 +502,13 @@ mod tests {
         const STREAMS: u32 = 500;
         let filter = Filter::default();
         for stream in 0..STREAMS {
-            filter.add(StreamId(stream), &Span::of(&KeyRange::prefix("k")));
-            filter.add(StreamId(stream), &Span::of(&KeyRange::interval("k1", "k9")));
+            filter.add(StreamId(stream), &Span::of(&KeyInterval::prefix("k")));
+            filter.add(StreamId(stream), &Span::of(&KeyInterval::interval("k1", "k9")));
         }
-        filter.add(StreamId(STREAMS), &Span::of(&KeyRange::key("k77")));
+        filter.add(StreamId(STREAMS), &Span::of(&KeyInterval::key("k77")));
         let keys: Vec<_> = (0..3 * KEYS_AT_A_TIME).map(|n| format!("k{n}")).collect();
-        let (mut calls, mut found) = (0, BTreeSet::new());
+        let mut calls = 0;
+        let mut found = BTreeSet::new();
         filter.matching(keys.iter().map(String::as_bytes), |stream| {
             calls += 1;
             found.insert(stream.0);
@@ -521,17 +523,17 @@ mod tests {
         // 1,000 prefixes of different lengths, 1,000 nested intervals.
         let key = "k".repeat(1_001);
         for n in 1..=1_000 {
-            filter.add(StreamId(0), &Span::of(&KeyRange::prefix(key[..n].to_owned())));
-            filter.add(StreamId(1), &Span::of(&KeyRange::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n))));
+            filter.add(StreamId(0), &Span::of(&KeyInterval::prefix(key[..n].to_owned())));
+            filter.add(StreamId(1), &Span::of(&KeyInterval::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n))));
         }
         assert_eq!(filter.lengths.read().0.len(), MAX_LENGTHS);
         let mut looks = 0;
         filter.matching([key.as_bytes()], |_| looks += 1);
         assert!(looks <= MAX_LENGTHS + 2, "{looks}");
         for n in (1..=1_000).rev() {
-            filter.remove(StreamId(0), &Span::of(&KeyRange::prefix(key[..n].to_owned()))).unwrap();
+            filter.remove(StreamId(0), &Span::of(&KeyInterval::prefix(key[..n].to_owned()))).unwrap();
             filter
-                .remove(StreamId(1), &Span::of(&KeyRange::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n))))
+                .remove(StreamId(1), &Span::of(&KeyInterval::interval(format!("a{n:04}"), format!("z{:04}", 9999 - n))))
                 .unwrap();
         }
         assert!(streams(&filter, key.as_bytes()).is_empty());

@@ -333,7 +333,8 @@ impl Hub {
 
     /// Notifies the streams that a commit may match. They can't see its revision yet.
     fn notify(&self, commit: &Commit, streams: &Slab<Arc<SharedStream>>) -> Vec<StreamId> {
-        let (mut notified, mut matching) = (Vec::new(), Vec::new());
+        let mut notified = Vec::new();
+        let mut matching = Vec::new();
         for records in commit.records.chunk_by(|a, b| a.id.revision == b.id.revision) {
             // A group is never empty.
             let [first, ..] = records else { continue };
@@ -438,7 +439,7 @@ mod tests {
     use std::task::{Context, Waker};
 
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-    use stentor_proto::KeyRange;
+    use stentor_proto::KeyInterval;
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 
     use super::*;
@@ -538,7 +539,8 @@ mod tests {
         stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
         assert!(stream.next_response().is_some_and(|response| response.created));
         // Lose the stream's range, and notice it when it is removed again. The report panics in debug builds.
-        let (id, span) = (StreamId(0), Span::of(&KeyRange::key("k")));
+        let id = StreamId(0);
+        let span = Span::of(&KeyInterval::key("k"));
         hub.filter.remove(id, &span).unwrap();
         let _ = catch_unwind(AssertUnwindSafe(|| hub.filter.remove(id, &span)));
         store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();

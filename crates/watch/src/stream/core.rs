@@ -13,7 +13,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::chunks::Chunks;
 use super::encoder::Encoder;
@@ -737,8 +737,8 @@ impl Core {
     }
 }
 
-fn range_of(request: &WatchCreateRequest) -> KeyRange {
+fn range_of(request: &WatchCreateRequest) -> KeyInterval {
     // An empty key means the lowest key; with an open end it selects everything.
     let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
-    KeyRange::from_wire(key, request.range_end.clone())
+    KeyInterval::from_wire(key, request.range_end.clone())
 }

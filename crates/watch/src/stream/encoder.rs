@@ -100,7 +100,8 @@ impl Encoder {
             self.events.clear();
             return checked(Selected { next: chunk.to.next(), events });
         }
-        let (options, selection) = (watcher.options, &mut self.selection);
+        let options = watcher.options;
+        let selection = &mut self.selection;
         chunk.select(&watcher.span, (from, to), response_bytes, options, selection);
         let mut known = None;
         if options.prev_kv() {
@@ -111,7 +112,9 @@ impl Encoder {
                 // Reads ahead for the next responses: a disk serves many pairs at once almost as fast as one.
                 let enough = chunks.read_ahead_bytes().max(response_bytes);
                 chunk.select(&watcher.span, (from, to), enough, options, selection);
-                let (watcher, chunk, positions) = (Some(key), chunk.clone(), selection.positions.clone());
+                let watcher = Some(key);
+                let chunk = chunk.clone();
+                let positions = selection.positions.clone();
                 return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher, chunk, positions, enough })));
             }
             known = Some(prev_kvs);

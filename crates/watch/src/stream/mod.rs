@@ -34,7 +34,7 @@ use std::task::{Context, Poll};
 use prost::Message;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use self::core::Core;
 pub use self::report::{OpenStream, StreamReport, WatcherReport, WatcherState};
@@ -83,13 +83,13 @@ pub trait Authority: Send + Sync {
     ///
     /// # Errors
     /// Returns the reason for a refusal.
-    fn check(&self, range: &KeyRange) -> Result<(), EtcdError>;
+    fn check(&self, range: &KeyInterval) -> Result<(), EtcdError>;
 
     /// Returns whether the client may keep a watcher after its permissions have changed.
     ///
     /// # Errors
     /// Returns the reason for a refusal.
-    fn check_again(&self, range: &KeyRange) -> Result<(), EtcdError> {
+    fn check_again(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         self.check(range)
     }
 }
@@ -102,7 +102,7 @@ impl Authority for Everything {
         0
     }
 
-    fn check(&self, _: &KeyRange) -> Result<(), EtcdError> {
+    fn check(&self, _: &KeyInterval) -> Result<(), EtcdError> {
         Ok(())
     }
 }

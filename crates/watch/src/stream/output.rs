@@ -36,7 +36,9 @@ pub(super) struct Output {
 impl Output {
     /// Ends the stream, possibly within a response.
     pub(super) fn fail(&mut self, error: StreamError) {
-        (self.unsent, self.sent, self.large) = (Vec::new(), 0, None);
+        self.unsent = Vec::new();
+        self.sent = 0;
+        self.large = None;
         self.error.get_or_insert(error);
     }
 
@@ -72,7 +74,8 @@ impl Output {
         out.put(&self.unsent[self.sent..self.sent + len]);
         self.sent += len;
         if self.unsent_bytes() == 0 {
-            (self.unsent, self.sent) = (Vec::new(), 0);
+            self.unsent = Vec::new();
+            self.sent = 0;
         }
     }
 
@@ -84,7 +87,8 @@ impl Output {
             out.put(events);
             return;
         }
-        (self.unsent, self.sent) = ([head, events].concat(), 0);
+        self.unsent = [head, events].concat();
+        self.sent = 0;
         self.flush(out);
     }
 
@@ -109,7 +113,8 @@ impl Output {
             chunks.excerpt = None;
         }
         if !piece.is_empty() {
-            (self.unsent, self.sent) = (piece, 0);
+            self.unsent = piece;
+            self.sent = 0;
             self.flush(out);
         }
         Ok(true)

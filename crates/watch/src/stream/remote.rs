@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use prost::Message as _;
 use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::mvccpb::Event;
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::watchers::Watchers;
 use super::{SharedStream, StreamOptions};
@@ -83,7 +83,7 @@ impl Remote {
         Remote { source, watchers: BTreeMap::new(), woken, last: 0, permissions, check: None, void_below: None }
     }
 
-    pub(super) fn is_copied(&self, range: &KeyRange) -> bool {
+    pub(super) fn is_copied(&self, range: &KeyInterval) -> bool {
         self.source.is_copied(range)
     }
 
@@ -93,7 +93,8 @@ impl Remote {
 
     /// Adds a watcher, which continues at its cursor. It gets no progress notification below `floor`.
     pub(super) fn add(&mut self, watcher: Watcher, floor: Revision) {
-        let (id, is_copied) = (watcher.id, self.is_copied(&watcher.span.range()));
+        let id = watcher.id;
+        let is_copied = self.is_copied(&watcher.span.range());
         let feed = self.source.watch(watcher.request());
         let waker = Waker::from(Arc::new(FeedWaker { id, woken: self.woken.clone() }));
         self.woken.ids.lock().insert(id);

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::SharedStream;
 use super::core::Core;
@@ -72,7 +72,7 @@ pub struct WatcherReport {
     /// Watch id within the stream.
     pub id: i64,
     /// The watched range.
-    pub range: KeyRange,
+    pub range: KeyInterval,
     /// State of the watcher.
     pub state: WatcherState,
     /// The next revision it needs.
@@ -288,7 +288,8 @@ mod tests {
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..10_000 {
             // Some watchers filter out puts, others start in the future.
-            let (filters, start_revision) = (vec![1 - n % 2], if n % 10 == 0 { 3_000 } else { 0 });
+            let filters = vec![1 - n % 2];
+            let start_revision = if n % 10 == 0 { 3_000 } else { 0 };
             let request = WatchCreateRequest { key: "k".into(), filters, start_revision, ..Default::default() };
             stream.create(request);
         }

@@ -94,7 +94,8 @@ impl Slots {
         if let Some(slot) = self.free.pop()
             && let Some(at) = slot_mut(&mut self.blocks, slot)
         {
-            (watcher.next, at.previous) = (slot, slot);
+            watcher.next = slot;
+            at.previous = slot;
             at.watcher = Some(watcher);
             return WatcherKey { slot, generation: at.generation };
         }
@@ -127,7 +128,8 @@ impl Slots {
         let last = std::mem::replace(self.linked_mut(first)?.previous, slot);
         self.linked_mut(last)?.watcher.next = slot;
         let joined = self.linked_mut(slot)?;
-        (*joined.previous, joined.watcher.next) = (last, first);
+        *joined.previous = last;
+        joined.watcher.next = first;
         Ok(())
     }
 

@@ -115,7 +115,8 @@ impl Unsynced {
         share: u64,
     ) -> Result<Turn<'w>, InternalError> {
         // Number of watchers at the end of the queue that wait for a future revision, and the lowest such revision.
-        let (mut waiting, mut first) = (0, Revision::MAX);
+        let mut waiting = 0;
+        let mut first = Revision::MAX;
         while waiting < self.queue.len()
             && let Some(key) = self.queue.pop_front()
         {
@@ -125,7 +126,8 @@ impl Unsynced {
             if watcher.from > tip {
                 // Either it was created while the stream was being notified of a commit, which may have missed it, or
                 // an older store has replaced this one. It continues once the store reaches its cursor.
-                (waiting, first) = (waiting + 1, first.min(watcher.from));
+                waiting = waiting + 1;
+                first = first.min(watcher.from);
             } else if lag.debt >= share {
                 lag.debt -= share;
                 waiting = 0;

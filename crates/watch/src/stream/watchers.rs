@@ -102,9 +102,11 @@ impl Watchers {
 
     /// Adds a watcher. Returns also whether it is the first one of its range that can receive events.
     pub(super) fn insert(&mut self, watcher: Watcher) -> (WatcherKey, bool) {
-        let (id, receives_events) = (watcher.id, !watcher.options.exclude_everything());
+        let id = watcher.id;
+        let receives_events = !watcher.options.exclude_everything();
         let key = self.slots.insert(watcher);
-        let (slots, keyed) = (&self.slots, &self.keyed);
+        let slots = &self.slots;
+        let keyed = &self.keyed;
         self.ids.insert_unique(keyed.hash_one(id), key.slot, |slot| hash_of_id(slots, keyed, *slot));
         if receives_events {
             self.link(key.slot);
@@ -164,7 +166,8 @@ impl Watchers {
             self.unlink(slot);
         }
         if let Ok(Linked { watcher, .. }) = self.slots.linked_mut(slot) {
-            (watcher.state, watcher.from) = (state, from);
+            watcher.state = state;
+            watcher.from = from;
         }
         if is_linked {
             self.link(slot);
@@ -280,7 +283,8 @@ impl Watchers {
     fn link(&mut self, slot: u32) {
         let Watchers { slots, exact, lengths, intervals, future, keyed, .. } = self;
         let Ok(watcher) = slots.linked(slot) else { return };
-        let (span, interest) = (&watcher.span, watcher.interest());
+        let span = &watcher.span;
+        let interest = watcher.interest();
         let first = match span.kind() {
             SpanKind::Key | SpanKind::Prefix => {
                 let hash = keyed.hash_one((span.kind(), span.start()));
@@ -324,7 +328,8 @@ impl Watchers {
     fn unlink(&mut self, slot: u32) {
         let Watchers { slots, exact, lengths, intervals, future, keyed, .. } = self;
         let Ok(watcher) = slots.linked(slot) else { return };
-        let (span, tree) = (&watcher.span, &mut intervals[watcher.interest() as usize]);
+        let span = &watcher.span;
+        let tree = &mut intervals[watcher.interest() as usize];
         let next = Some(watcher.next).filter(|next| *next != slot);
         match span.kind() {
             SpanKind::Key | SpanKind::Prefix => {
@@ -387,7 +392,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-    use stentor_proto::KeyRange;
+    use stentor_proto::KeyInterval;
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 
     use super::super::slots::Slot;
@@ -400,7 +405,7 @@ mod tests {
         Options::of(&WatchCreateRequest { filters: filters.into(), ..Default::default() })
     }
 
-    fn watcher(id: i64, range: &KeyRange) -> Watcher {
+    fn watcher(id: i64, range: &KeyInterval) -> Watcher {
         Watcher::new(id, Span::of(range), Revision::FIRST, Options::default())
     }
 
@@ -425,7 +430,7 @@ mod tests {
     fn matching_agrees_with_a_linear_scan() {
         struct Known {
             key: WatcherKey,
-            range: KeyRange,
+            range: KeyInterval,
             filters: &'static [i32],
             /// Synced from this revision on.
             from: Option<i64>,
@@ -437,16 +442,17 @@ mod tests {
         };
         let mut watchers = Watchers::new(RandomState::new());
         let mut all: BTreeMap<i64, Known> = BTreeMap::new();
-        let mut ranges: Vec<KeyRange> = Vec::new();
-        let (mut found_any, mut shared) = (0, 0);
+        let mut ranges: Vec<KeyInterval> = Vec::new();
+        let mut found_any = 0;
+        let mut shared = 0;
         // The store's revision equals the step.
         for id in 1..=3_000i64 {
             let range = match random.random_range(0..6) {
-                0 => KeyRange::key(text(random)),
-                1 => KeyRange::prefix(text(random)),
-                2 => KeyRange::from_key(text(random)),
-                3 => KeyRange::interval(text(random), text(random)),
-                _ if ranges.is_empty() => KeyRange::all(),
+                0 => KeyInterval::key(text(random)),
+                1 => KeyInterval::prefix(text(random)),
+                2 => KeyInterval::from_key(text(random)),
+                3 => KeyInterval::interval(text(random), text(random)),
+                _ if ranges.is_empty() => KeyInterval::all(),
                 // Reuse a range of other watchers.
                 _ => ranges[random.random_range(0..ranges.len())].clone(),
             };
@@ -479,7 +485,8 @@ mod tests {
                     None => watchers.leave_synced(known.key, at(1)),
                 }
             }
-            let (key, is_delete) = (text(random), random.random());
+            let key = text(random);
+            let is_delete = random.random();
             let interest = |known: &Known| {
                 known.range.contains(&key)
                     && known.from.is_some_and(|from| from <= id)
@@ -504,7 +511,8 @@ mod tests {
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..4_000 {
-            let (range_end, watch) = (["", "l", "m", "\0"][n % 4], n / 4);
+            let range_end = ["", "l", "m", "\0"][n % 4];
+            let watch = n / 4;
             let (filters, start_revision) = match watch % 10 {
                 0 => (vec![], 0),
                 1 => (vec![1], 0),
@@ -540,7 +548,7 @@ mod tests {
     fn prefixes_of_many_lengths_match() {
         let mut watchers = Watchers::new(RandomState::new());
         let key = "k".repeat(200);
-        let prefix = |len: i64| KeyRange::prefix(key[..len as usize].to_owned());
+        let prefix = |len: i64| KeyInterval::prefix(key[..len as usize].to_owned());
         // Two watchers of each prefix.
         let mut keys: Vec<WatcherKey> = (1..=200).map(|id| watchers.insert(watcher(id, &prefix(id))).0).collect();
         keys.extend((1..=200).map(|len| watchers.insert(watcher(1000 + len, &prefix(len))).0));
@@ -559,7 +567,7 @@ mod tests {
         let mut watchers = Watchers::new(RandomState::new());
         let nothing = options(&[0, 1]);
         let mut add =
-            |id, options| watchers.insert(Watcher::new(id, Span::of(&KeyRange::key("k")), Revision::FIRST, options));
+            |id, options| watchers.insert(Watcher::new(id, Span::of(&KeyInterval::key("k")), Revision::FIRST, options));
         let (first, is_first) = add(1, nothing);
         assert!(!is_first);
         assert!(add(2, Options::default()).1);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use stentor_checks::ledger::revision_of;
 use stentor_mvcc::Store;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyInterval};
 use stentor_watch::{Authority, HubOptions, StreamOptions};
 
 use crate::requests::{from, key, range};
@@ -260,7 +260,7 @@ impl Authority for Permissions {
         self.version.load(Ordering::SeqCst)
     }
 
-    fn check(&self, range: &KeyRange) -> Result<(), EtcdError> {
+    fn check(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         let is_permitted = |key: &Bytes| self.keys.lock().unwrap().iter().any(|permitted| key == permitted);
         if range.single().is_some_and(is_permitted) { Ok(()) } else { Err(EtcdError::PermissionDenied) }
     }

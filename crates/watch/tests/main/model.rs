@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use stentor_checks::log::{Log, Pair, Published};
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 
@@ -26,7 +26,7 @@ pub(crate) fn apply(log: &mut Log, writes: &[Write]) {
                 changes.push(Published { revision, key: key.clone(), after: Some(pair) });
             }
             Write::Delete(key, end) => {
-                let range = KeyRange::from_wire(key.clone().into(), end.clone().into());
+                let range = KeyInterval::from_wire(key.clone().into(), end.clone().into());
                 let gone = pairs.keys().filter(|key| range.contains(key.as_bytes()));
                 changes.extend(gone.map(|key| Published { revision, key: key.clone(), after: None }));
                 pairs.retain(|key, _| !range.contains(key.as_bytes()));

@@ -41,7 +41,7 @@ labels:
 {{/* Turns the value `flags` into arguments. */}}
 {{- define "stentor.flags" -}}
 {{- range $name, $value := . }}
-{{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|source|journal(-cluster)?|initial-(cluster|advertise).*|listen-.*|stentor-(cert-dir|snapshot-.*))$" $name }}
+{{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|source|journal(-cluster)?|initial-(cluster|advertise).*|listen-.*|cert-dir|snapshot-(dir|interval|retention))$" $name }}
 {{- fail (printf "the chart manages the flag %s: remove it from `flags`" $name) }}
 {{- end }}
 {{- /* Helm reads numbers as floats, and would print large ones with an exponent. */}}

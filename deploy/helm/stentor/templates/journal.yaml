@@ -42,7 +42,7 @@ spec:
             # The pods have no host names that a certificate could contain.
             - --advertise-client-urls={{ $scheme }}://{{ include "stentor.name" . }}.{{ .Release.Namespace }}.svc:2379
             {{- if .Values.tls.enabled }}
-            - --stentor-cert-dir=/etc/stentor/tls
+            - --cert-dir=/etc/stentor/tls
             {{- end }}
             {{- with include "stentor.flags" .Values.flags }}{{ trim . | nindent 12 }}{{ end }}
           env:

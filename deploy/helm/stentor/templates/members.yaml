@@ -64,14 +64,14 @@ spec:
             - --initial-cluster={{ join "," $cluster }}
             - --initial-cluster-state=auto
             {{- if .Values.tls.enabled }}
-            - --stentor-cert-dir=/etc/stentor/tls
+            - --cert-dir=/etc/stentor/tls
             # The certificate has a wildcard name, and a pod connects before DNS has its address.
             - --peer-skip-client-san-verification
             {{- end }}
             {{- if .Values.backups.enabled }}
-            - --stentor-snapshot-dir=/var/backups/stentor
-            - --stentor-snapshot-interval={{ .Values.backups.interval }}
-            - --stentor-snapshot-retention={{ int .Values.backups.retention }}
+            - --snapshot-dir=/var/backups/stentor
+            - --snapshot-interval={{ .Values.backups.interval }}
+            - --snapshot-retention={{ int .Values.backups.retention }}
             {{- end }}
             {{- if .Values.forceNewCluster }}
             - --force-new-cluster

@@ -44,7 +44,7 @@ spec:
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --advertise-client-urls={{ $scheme }}://{{ $name }}-relays.{{ .Release.Namespace }}.svc:2379
             {{- if .Values.tls.enabled }}
-            - --stentor-cert-dir=/etc/stentor/tls
+            - --cert-dir=/etc/stentor/tls
             - --source-trusted-ca-file=/etc/stentor/tls/ca.crt
             - --source-cert-file=/etc/stentor/tls/tls.crt
             - --source-key-file=/etc/stentor/tls/tls.key

@@ -136,7 +136,8 @@ impl Authority {
         if self.expires <= now {
             return Err(Error::Expired);
         }
-        let (mut params, expires) = (subject.params()?, self.expires.min(now + validity));
+        let mut params = subject.params()?;
+        let expires = self.expires.min(now + validity);
         set_lifetime(&mut params, now, expires);
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key))?.pem();

@@ -33,8 +33,8 @@ const PRIVATE: u32 = 0o600;
 /// Create and renew certificates for members and clients
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each certificate gets a directory with ca.crt, tls.crt and tls.key, for --stentor-cert-dir of the server or
---cert-dir of this program. Only these commands need ca.key: whoever has it can do everything in the cluster.
+Each certificate gets a directory with ca.crt, tls.crt and tls.key, for --cert-dir of the server and
+of this program. Only these commands need ca.key: whoever has it can do everything in the cluster.
 
 Examples:
   stentorctl cert ca --members m1=10.0.0.1,m2=10.0.0.2,m3=10.0.0.3 --clients root
@@ -143,7 +143,8 @@ impl Directory {
         let (authority, key) = Authority::create(self.now, self.valid_for.unwrap_or(CA_VALIDITY))?;
         write(&self.path, CA_KEY, &key, PRIVATE)?;
         write(&self.path, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
-        let (key, until) = (self.path.join(CA_KEY), date(authority.expires));
+        let key = self.path.join(CA_KEY);
+        let until = date(authority.expires);
         show(format!(
             "{}: CA, valid until {until}. Keep {} secret, and keep a copy\n",
             self.path.display(),
@@ -195,7 +196,8 @@ impl Directory {
     }
 
     fn authority(&self) -> Result<Authority> {
-        let (certificate, key) = (self.path.join(CA_CERTIFICATE), self.path.join(CA_KEY));
+        let certificate = self.path.join(CA_CERTIFICATE);
+        let key = self.path.join(CA_KEY);
         if key.try_exists().is_ok_and(|exists| !exists) {
             let advice = "Name the directory of your CA with --dir. For a new cluster, create one with `cert ca`";
             return Err(Failure::error(format!("{} doesn't exist. {advice}", key.display())));

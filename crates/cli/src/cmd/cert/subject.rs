@@ -8,7 +8,7 @@ use x509_parser::prelude::{GeneralName, X509Certificate};
 
 use crate::failure::{Failure, Result};
 
-/// Common name of all members. With `--stentor-cert-dir`, the peer port accepts no other.
+/// Common name of all members. With `--cert-dir`, the peer port accepts no other.
 const MEMBER: &str = "stentor-member";
 
 /// The owner of a certificate.

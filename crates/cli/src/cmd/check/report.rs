@@ -48,7 +48,8 @@ impl Report {
     /// Formats the result. Returns true if all checks have passed.
     pub(super) fn evaluate(&self, rate: u32) -> (String, bool) {
         let reached = self.seconds.len() as f64 / self.took.as_secs_f64().max(f64::MIN_POSITIVE);
-        let (slowest, spread) = (self.slowest(), self.deviation());
+        let slowest = self.slowest();
+        let spread = self.deviation();
         let mut out = String::new();
         let mut passed = self.errors.is_empty();
         if !passed {

@@ -68,7 +68,8 @@ struct Findings(Vec<Finding>);
 impl Findings {
     /// Adds a finding. The same one for several servers is listed once.
     fn add(&mut self, status: Status, server: Option<&Server>, message: impl Into<String>, advice: &'static str) {
-        let (new, name) = (Finding::new(status, message, advice), server.map(|server| server.name.clone()));
+        let new = Finding::new(status, message, advice);
+        let name = server.map(|server| server.name.clone());
         match self.0.iter_mut().find(|old| (old.status, &old.message) == (new.status, &new.message)) {
             Some(old) => old.members.extend(name),
             None => self.0.push(Finding { members: Vec::from_iter(name), ..new }),
@@ -229,8 +230,8 @@ fn backups(cluster: &Cluster, found: &mut Findings) -> String {
     let mut newest = None;
     let mut is_covered = false;
     for (server, report) in found.reports(cluster) {
-        let (scheduled, sent) =
-            (age(report, report.scheduled_snapshot_unix_ms), age(report, report.sent_snapshot_unix_ms));
+        let scheduled = age(report, report.scheduled_snapshot_unix_ms);
+        let sent = age(report, report.sent_snapshot_unix_ms);
         newest = [newest, scheduled, sent].into_iter().flatten().min();
         is_covered |= report.snapshot_interval_ms > 0 || sent.is_some_and(|age| age <= RECENT);
         // A snapshot is due after one interval, and may take a while.
@@ -240,7 +241,7 @@ fn backups(cluster: &Cluster, found: &mut Findings) -> String {
                 || "no scheduled snapshot has succeeded yet".to_owned(),
                 |age| format!("the newest scheduled snapshot is {} old", span(age)),
             );
-            let advice = "Its log says why. Check the space and the permissions of stentor-snapshot-dir.\n\
+            let advice = "Its log says why. Check the space and the permissions of snapshot-dir.\n\
                           Until then, back up with `stentorctl snapshot save`.";
             found.problem(server, message, advice);
         }
@@ -252,9 +253,7 @@ fn backups(cluster: &Cluster, found: &mut Findings) -> String {
             summary.as_deref().unwrap_or("no snapshots are scheduled, and none was saved since the members started");
         let advice = match cluster.has_journal() {
             true => "Run `stentorctl snapshot save` daily. If you back up the database instead, skip this check.",
-            false => {
-                "Set stentor-snapshot-dir, or run `stentorctl snapshot save` daily. Keep copies on another machine."
-            }
+            false => "Set snapshot-dir, or run `stentorctl snapshot save` daily. Keep copies on another machine.",
         };
         found.add(Status::Problem, None, message, advice);
     }
@@ -267,7 +266,7 @@ fn access(cluster: &Cluster, found: &mut Findings) -> String {
         for listener in report.client_listeners.iter().filter(|listener| !listener.is_local) {
             if !report.auth_enabled && !listener.requires_certificate {
                 let message = format!("anyone who reaches {} can read and change everything", listener.url);
-                let advice = "Give all clients certificates or users first. Then require them, with stentor-cert-dir\n\
+                let advice = "Give all clients certificates or users first. Then require them, with cert-dir\n\
                               or `stentorctl auth enable`. Until then, restrict the port with a firewall.";
                 found.problem(server, message, advice);
             } else if !listener.is_encrypted {
@@ -294,7 +293,8 @@ fn access(cluster: &Cluster, found: &mut Findings) -> String {
 fn disk(cluster: &Cluster, found: &mut Findings) -> String {
     let mut limit = 0;
     for (server, report) in found.reports(cluster) {
-        let (slow, all) = (report.slow_log_syncs, report.log_syncs);
+        let slow = report.slow_log_syncs;
+        let all = report.log_syncs;
         let is_slow = slow > (all / 100).max(2);
         limit = limit.max(report.slow_log_sync_ms);
         if !report.journal.is_empty() {

@@ -89,7 +89,8 @@ impl Args {
             findings.extend(found.into_iter().map(|finding| (check, finding)));
         }
         let count = |status| findings.iter().filter(|(_, finding)| finding.status == status).count();
-        let (problems, unknown) = (count(Status::Problem), count(Status::Unknown));
+        let problems = count(Status::Problem);
+        let unknown = count(Status::Unknown);
         let passed = problems + unknown == 0;
         show(if session.printer.format == Format::Json { json(&findings, passed) } else { text(&findings) })?;
         if passed { Ok(()) } else { Err(Failure::error(format!("problems: {problems}, unknown: {unknown}"))) }

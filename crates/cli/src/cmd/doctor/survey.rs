@@ -85,7 +85,8 @@ pub(super) async fn survey(session: &Session) -> Cluster {
     let listing = given.iter().filter(|server| server.members.is_some()).min_by_key(|server| server.illness.is_some());
     let cluster_id = listing.and_then(Server::ids).map(|(cluster, _)| cluster);
     let members = listing.and_then(|server| server.members.clone());
-    let (mut servers, mut out_of_reach) = (Vec::new(), Vec::new());
+    let mut servers = Vec::new();
+    let mut out_of_reach = Vec::new();
     if let (Some(cluster_id), Some(members)) = (cluster_id, &members) {
         let (hidden, reachable): (Vec<_>, Vec<_>) = members.iter().partition(|member| {
             shares_urls(member, members) && !given.iter().any(|server| server.ids() == Some((cluster_id, member.id)))
@@ -123,7 +124,8 @@ fn address(url: &str) -> &str {
 
 /// Examines a member at the first address at which it answers. A given endpoint is preferred, since it may be a tunnel.
 async fn find(session: &Session, given: &[Server], cluster_id: u64, member: &Member) -> Server {
-    let (name, ids) = (health::member_name(member.id, &member.name), Some((cluster_id, member.id)));
+    let name = health::member_name(member.id, &member.name);
+    let ids = Some((cluster_id, member.id));
     let mut tried: Vec<Server> =
         given.iter().filter(|server| stands_for(server, cluster_id, member)).cloned().collect();
     if !tried.iter().any(|server| server.ids() == ids) {
@@ -163,7 +165,8 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
         client.call(ReplicationRequest { details: true }),
         health::probe(client),
     );
-    let (mut diagnostics, status) = (diagnostics.map_err(reason), status.map_err(reason));
+    let mut diagnostics = diagnostics.map_err(reason);
+    let status = status.map_err(reason);
     let is_relay = relay.is_ok_and(|relay| relay.state() != State::Promoted);
     if let (true, Ok(own)) = (is_relay, &mut diagnostics) {
         // A relay leaves authentication to its source.

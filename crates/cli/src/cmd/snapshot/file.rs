@@ -209,9 +209,11 @@ impl Partial {
         let Partial { file, path, temporary, target } = self;
         // Sync before the rename, or a power failure could replace the previous backup by an incomplete file.
         file.sync_all().map_err(failed("write", &path))?;
-        temporary.persist(&target).map_err(|e| e.error).and_then(|()| durable::sync(durable::parent(&target))).map_err(|e| {
-            let message = format!("could not rename {} to {} ({})", path.display(), target.display(), io_text(&e));
-            Failure::new(Exit::Interrupted, message)
-        })
+        temporary.persist(&target).map_err(|e| e.error).and_then(|()| durable::sync(durable::parent(&target))).map_err(
+            |e| {
+                let message = format!("could not rename {} to {} ({})", path.display(), target.display(), io_text(&e));
+                Failure::new(Exit::Interrupted, message)
+            },
+        )
     }
 }

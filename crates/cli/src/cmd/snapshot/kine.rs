@@ -34,7 +34,8 @@ pub(super) async fn snapshot(client: &Client, session: &Session) -> Result<Bytes
     let revision = revision_of(&range(count()).await?);
     let expected = range(RangeRequest { revision, ..count() }).await?.count;
 
-    let (mut keys, mut key) = (KineKeys::default(), Bytes::from(FIRST));
+    let mut keys = KineKeys::default();
+    let mut key = Bytes::from(FIRST);
     let bar = count_bar(expected.unsigned_abs(), "reading the keys of kine");
     loop {
         let request = RangeRequest { key, range_end: END.into(), revision, limit: PAGE, ..Default::default() };

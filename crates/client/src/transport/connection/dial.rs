@@ -159,12 +159,12 @@ impl DialOptions {
         let deadline = Instant::now() + self.connect_timeout;
         // Without the box, Rust 1.90 can't prove that the futures of the callers are `Send`.
         let connecting = futures_util::FutureExt::boxed(transport.connect_with_connector(connector));
-        let channel = timeout_at(deadline, connecting)
-            .await
-            .map_err(|_| unreachable(TIMED_OUT.into()))?
-            .map_err(|e| match (fault::is_tls_failure(&e), fault::transport_failure(e)) {
-                (true, reason) => Fault::Tls { endpoint: endpoint.to_string(), reason },
-                (false, reason) => state.explain(unreachable(reason)),
+        let channel =
+            timeout_at(deadline, connecting).await.map_err(|_| unreachable(TIMED_OUT.into()))?.map_err(|e| {
+                match (fault::is_tls_failure(&e), fault::transport_failure(e)) {
+                    (true, reason) => Fault::Tls { endpoint: endpoint.to_string(), reason },
+                    (false, reason) => state.explain(unreachable(reason)),
+                }
             })?;
         match timeout_at(deadline, state.wait_until_open()).await {
             Ok(Ok(())) => Ok(Dialed { channel, state }),

@@ -91,7 +91,8 @@ mod tests {
     fn the_ping_interval_doubles_at_most_once_per_interval() {
         let seconds = Duration::from_secs;
         let keep_alive = KeepAlive::new(seconds(10), seconds(5));
-        let (first, second) = (keep_alive.for_connection(), keep_alive.for_connection());
+        let first = keep_alive.for_connection();
+        let second = keep_alive.for_connection();
         first.slow_down();
         second.slow_down();
         let third = keep_alive.for_connection();

@@ -214,7 +214,8 @@ mod tests {
 
     #[tokio::test]
     async fn names_are_resolved_for_each_connection() {
-        let (zone, line) = (Zone::default(), Arc::default());
+        let zone = Zone::default();
+        let line = Arc::default();
         let options = zone.options();
         let mut old = Host::start().await;
         zone.set(&[&old]);
@@ -248,9 +249,12 @@ mod tests {
 
     #[tokio::test]
     async fn connections_rotate_through_the_addresses() {
-        let (zone, line) = (Zone::default(), Arc::default());
+        let zone = Zone::default();
+        let line = Arc::default();
         let options = zone.options();
-        let (mut first, mut second, gone) = (Host::start().await, Host::start().await, Host::start().await);
+        let mut first = Host::start().await;
+        let mut second = Host::start().await;
+        let gone = Host::start().await;
         zone.set(&[&first, &second, &gone]);
         gone.stop().await;
         open(&options, &line).await.unwrap();

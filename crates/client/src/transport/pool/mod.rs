@@ -299,7 +299,8 @@ impl Pool {
 
     /// Returns the reason why no endpoint is usable, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        let (endpoints, health) = (self.endpoints(), self.0.health.lock());
+        let endpoints = self.endpoints();
+        let health = self.0.health.lock();
         let distrust = health.problems().all(|problem| matches!(problem, EndpointProblem::Untrusted(_)));
         let kind = if distrust { ErrorKind::Tls } else { ErrorKind::Unavailable };
         let problem = |(index, endpoint)| Some((endpoint, health.problem(index)?.0.reason().clone()));
@@ -372,7 +373,9 @@ impl PoolState {
     ) -> impl Future<Output = Result<Connection, Fault>> + use<> {
         let slot = member.slot(purpose);
         let number = slot.dials.fetch_add(1, Ordering::Relaxed);
-        let (pool, dial, history) = (Arc::downgrade(self), self.options.dial.clone(), slot.history.clone());
+        let pool = Arc::downgrade(self);
+        let dial = self.options.dial.clone();
+        let history = slot.history.clone();
         let endpoint = member.endpoint.clone();
         let span = spans::dial(&endpoint);
         let dialling = async move {
@@ -419,7 +422,8 @@ impl PoolState {
     /// Adds the program's endpoints to those reported by the cluster if all of the latter have failed for long: the
     /// members may have been replaced while the client was disconnected.
     fn add_original_endpoints(&self) {
-        let (mut members, mut health) = (self.members.lock(), self.health.lock());
+        let mut members = self.members.lock();
+        let mut health = self.health.lock();
         let is_lost = |index| health.problem(index).is_some_and(|(_, since)| since.elapsed() >= RETRY_ORIGINALS_AFTER);
         if members.known.keys().copied().all(is_lost) {
             let original = members.original.clone();

@@ -82,7 +82,8 @@ impl Pool {
         if begun.is_none_or(|begun| begun + INTERVAL < sent) {
             findings.clear();
         }
-        let (endpoints, health) = (self.endpoints(), self.health());
+        let endpoints = self.endpoints();
+        let health = self.health();
         summary(endpoints.into_iter().filter_map(|(index, endpoint)| {
             let finding = match findings.remove(&index) {
                 Some(finding) => finding.unwrap_or_else(|| format!("{endpoint} does not answer").into()),

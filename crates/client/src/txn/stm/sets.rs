@@ -39,7 +39,8 @@ pub(super) type Pairs = BTreeMap<Bytes, Option<KeyValue>>;
 
 /// Assigns the results of a transaction that reads each of these keys.
 pub(super) fn pairs_by_key(keys: impl IntoIterator<Item = Bytes>, results: Vec<OpResult>) -> Result<Pairs> {
-    let (mut pairs, mut results) = (Pairs::new(), results.into_iter());
+    let mut pairs = Pairs::new();
+    let mut results = results.into_iter();
     for key in keys {
         let Some(OpResult::Get(pair)) = results.next() else {
             bug!("a transaction has no result for the read of {key:?}");
@@ -223,7 +224,8 @@ mod tests {
     #[test]
     fn every_isolation_level_has_its_commit_conditions() {
         use Isolation as I;
-        let (read, written) = ([("a", pair("a", "1", 5, 7, 2)), ("n", None)], [("a", put_of("2")), ("w", put_of("2"))]);
+        let read = [("a", pair("a", "1", 5, 7, 2)), ("n", None)];
+        let written = [("a", put_of("2")), ("w", put_of("2"))];
         let text = |isolation| format!("{:?}", sets(isolation, &read, &written).conditions());
         let of_reads = "\"a\" mod_revision == 7, \"n\" mod_revision == 0";
         assert_eq!(text(I::SerializableSnapshot), format!("[{of_reads}, \"w\" mod_revision < 11]"));

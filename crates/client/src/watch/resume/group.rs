@@ -343,7 +343,8 @@ impl WatcherGroup {
     /// notification.
     pub(crate) fn version(&mut self, version: Option<ServerVersion>) {
         if let StreamState::Open(open) = &mut self.stream {
-            (open.version, open.version_requested) = (version, false);
+            open.version = version;
+            open.version_requested = false;
         }
     }
 

@@ -20,7 +20,9 @@ impl ServerVersion {
             None => (text, false),
         };
         let mut parts = numbers.split('.').map(|part| part.parse::<u32>().ok());
-        let (major, minor, patch) = (parts.next()??, parts.next()??, parts.next()??);
+        let major = parts.next()??;
+        let minor = parts.next()??;
+        let patch = parts.next()??;
         if parts.next().is_some() {
             return None;
         }

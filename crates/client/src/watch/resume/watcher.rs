@@ -381,7 +381,8 @@ impl Watcher {
     pub(crate) fn created(&mut self, id: i64, endpoint: &Endpoint, now: Instant) -> Option<Duration> {
         spans::served(&self.span, id, endpoint, self.next);
         self.phase = Phase::Active(id);
-        (self.refreshed, self.outdated) = (false, 0);
+        self.refreshed = false;
+        self.outdated = 0;
         self.buffer.created();
         self.interrupted.take().map(|since| now.duration_since(since))
     }

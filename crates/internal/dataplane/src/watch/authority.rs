@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use stentor_node::Local;
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyInterval};
 use stentor_state::Caller;
 use stentor_state::auth::Request;
 use stentor_watch::Authority;
@@ -12,7 +12,7 @@ use stentor_watch::Authority;
 pub trait WatchAudit: Send + Sync {
     /// Records that the permission to watch a range was checked: when the watcher was created, or when it has lost
     /// the permission.
-    fn checked(&self, range: &KeyRange, result: &Result<(), EtcdError>);
+    fn checked(&self, range: &KeyInterval, result: &Result<(), EtcdError>);
 }
 
 /// Checks the permissions of a client in the newest state of this member, or at the source if there is one.
@@ -36,7 +36,7 @@ impl ClientAuthority {
         ClientAuthority { local, caller: crate::caller(call), source: call.get().cloned(), audit: call.get().cloned() }
     }
 
-    fn decide(&self, range: &KeyRange) -> Result<(), EtcdError> {
+    fn decide(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         match &self.source {
             Some(source) => source.check(range),
             None => self.local.view().authorize(&self.caller, &Request::Watch(range)),
@@ -49,7 +49,7 @@ impl Authority for ClientAuthority {
         self.source.as_ref().map_or_else(|| self.local.store.access_revision(&self.caller), |source| source.version())
     }
 
-    fn check(&self, range: &KeyRange) -> Result<(), EtcdError> {
+    fn check(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         // As in etcd, watchers outlive their token, but an expired one creates no further watchers.
         let result = self.local.ensure_unexpired(&self.caller).and_then(|()| self.decide(range));
         if let Some(audit) = &self.audit {
@@ -58,7 +58,7 @@ impl Authority for ClientAuthority {
         result
     }
 
-    fn check_again(&self, range: &KeyRange) -> Result<(), EtcdError> {
+    fn check_again(&self, range: &KeyInterval) -> Result<(), EtcdError> {
         self.decide(range).inspect_err(|refusal| self.audit.iter().for_each(|log| log.checked(range, &Err(*refusal))))
     }
 }

@@ -179,7 +179,8 @@ impl Call {
 
     fn begin_read(&mut self, read: Read) {
         self.service.history_reads.inc();
-        let (readers, workers) = (self.service.readers.clone(), self.service.local.environment.workers);
+        let readers = self.service.readers.clone();
+        let workers = self.service.local.environment.workers;
         self.reading = Some(Box::pin(async move { readers.run(workers, move || read.run()).await }));
     }
 

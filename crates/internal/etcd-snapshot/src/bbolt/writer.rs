@@ -138,7 +138,8 @@ struct Tree {
 
 impl Tree {
     fn put<F: Write + Seek>(&mut self, writer: &mut Writer<F>, flags: u32, key: &[u8], value: &[u8]) -> io::Result<()> {
-        let (key_len, value_len) = (key.len() as u32, value.len() as u32);
+        let key_len = key.len() as u32;
+        let value_len = value.len() as u32;
         if !self.leaf.headers.is_empty() && !self.leaf.has_room_for(key.len() + value.len()) {
             let page = self.leaf.write(writer, LEAF)?;
             self.add_child(writer, 0, page)?;

@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 use prost::Message as _;
 use stentor_grpc::framing;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use stentor_proto::mvccpb::Event;
@@ -38,7 +38,7 @@ pub(super) struct Changes {
     grpc: Grpc,
     /// The HTTP request, for the metadata of the calls.
     request: Parts,
-    range: KeyRange,
+    range: KeyInterval,
     /// First revision that has not been received; 0 for the next one.
     next: i64,
     answers: Option<Answers>,
@@ -50,7 +50,7 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    pub(super) fn new(grpc: Grpc, request: Parts, range: KeyRange, start: i64) -> Changes {
+    pub(super) fn new(grpc: Grpc, request: Parts, range: KeyInterval, start: i64) -> Changes {
         let (answer, had_events, pending) = Default::default();
         Changes { grpc, request, range, next: start, answers: None, answer, had_events, pending }
     }
@@ -105,7 +105,8 @@ impl Changes {
             }
             self.open().await?;
             if let Some(revision) = self.next_revision().await? {
-                (self.next, self.had_events) = (revision + 1, true);
+                self.next = revision + 1;
+                self.had_events = true;
                 return Ok(ChangesItem::Changed(revision));
             }
             let answer = std::mem::take(&mut self.answer);
@@ -142,7 +143,8 @@ impl Changes {
             if answer.compact_revision == 0 {
                 return Err(refusal(&answer.cancel_reason));
             }
-            let (wanted, available) = (self.next, answer.compact_revision);
+            let wanted = self.next;
+            let available = answer.compact_revision;
             self.next = available;
             self.pending.push_back(ChangesItem::Compacted { wanted, available });
         }

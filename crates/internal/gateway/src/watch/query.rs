@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use http::HeaderValue;
 use percent_encoding::percent_decode_str;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 
 /// The request can't be understood.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +27,7 @@ pub(super) enum Encoding {
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Query {
-    pub(super) range: KeyRange,
+    pub(super) range: KeyInterval,
     /// First revision that is wanted; 0 for the next one.
     pub(super) start: i64,
     /// Waits for a single revision.
@@ -39,8 +39,12 @@ impl Query {
     /// Parses the query of a request. `last_event` is the id of the last event that a browser has received, and takes
     /// precedence over the first revision in the query.
     pub(super) fn parse(query: &str, last_event: Option<&HeaderValue>) -> Result<Query, QueryError> {
-        let (mut key, mut end, mut prefix) = (None, None, None);
-        let (mut start, mut waits, mut encoding) = (0, false, Encoding::Text);
+        let mut key = None;
+        let mut end = None;
+        let mut prefix = None;
+        let mut start = 0;
+        let mut waits = false;
+        let mut encoding = Encoding::Text;
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let value = decoded(value);
@@ -59,9 +63,9 @@ impl Query {
             }
         }
         let range = match (key, end, prefix) {
-            (Some(key), None, None) => KeyRange::key(key),
-            (Some(key), Some(end), None) => KeyRange::from_wire(key, end),
-            (None, None, Some(prefix)) => KeyRange::prefix(prefix),
+            (Some(key), None, None) => KeyInterval::key(key),
+            (Some(key), Some(end), None) => KeyInterval::from_wire(key, end),
+            (None, None, Some(prefix)) => KeyInterval::prefix(prefix),
             _ => return Err(QueryError::NoRange),
         };
         if let Some(last) = last_event.filter(|last| !last.is_empty()) {
@@ -95,9 +99,9 @@ mod tests {
 
     #[test]
     fn ranges_have_the_three_forms_of_the_client() {
-        assert_eq!(parse("key=a%2Fb+c").unwrap().range, KeyRange::key("a/b c"));
-        assert_eq!(parse("key=a&range_end=%00").unwrap().range, KeyRange::from_key("a"));
-        assert_eq!(parse("prefix=").unwrap().range, KeyRange::all());
+        assert_eq!(parse("key=a%2Fb+c").unwrap().range, KeyInterval::key("a/b c"));
+        assert_eq!(parse("key=a&range_end=%00").unwrap().range, KeyInterval::from_key("a"));
+        assert_eq!(parse("prefix=").unwrap().range, KeyInterval::all());
         for query in ["", "rev=1", "range_end=b", "key=a&prefix=b"] {
             assert_eq!(parse(query), Err(QueryError::NoRange), "{query}");
         }

@@ -15,7 +15,8 @@ const MARKS: u64 = 100;
 
 /// Lets time pass, and marks the newest revision if that is due. Returns whether the ages have changed.
 pub(super) fn advance(ages: &mut ArchiveAges, passed: Duration, newest: Revision, retention: Duration) -> bool {
-    let (before, retention_ms) = (ages.marks.clone(), millis(retention));
+    let before = ages.marks.clone();
+    let retention_ms = millis(retention);
     for mark in ages.marks.iter_mut().filter(|mark| mark.age_ms < retention_ms) {
         mark.age_ms = mark.age_ms.saturating_add(millis(passed));
     }

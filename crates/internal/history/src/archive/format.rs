@@ -16,7 +16,7 @@ use stentor_mvcc::engine::{Batch, Entry, Family, Read};
 use stentor_mvcc::key_index::KeyChange;
 use stentor_mvcc::{ChangeId, Error, Record};
 use stentor_proto::storagepb::{ArchiveAges, ArchiveState};
-use stentor_proto::{KeyRange, RangeEnd, Revision};
+use stentor_proto::{KeyInterval, RangeEnd, Revision};
 
 use crate::Stamp;
 use crate::error::unreadable;
@@ -87,7 +87,8 @@ impl Update {
     }
 
     pub(super) fn add(&mut self, record: &Record) {
-        let (encoded, entry) = (record.encode(), index_key(record.key(), record.id));
+        let encoded = record.encode();
+        let entry = index_key(record.key(), record.id);
         self.state.bytes += stored_bytes(&encoded, &entry);
         self.batch.put(Family::History, record.id.to_bytes(), encoded);
         self.batch.put(Family::Meta, entry, vec![u8::from(record.is_delete())]);
@@ -164,7 +165,7 @@ pub(crate) fn changes_of<'a>(
 }
 
 /// Returns the bounds of the index entries of a range.
-pub(crate) fn index_bounds(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn index_bounds(range: &KeyInterval) -> (Vec<u8>, Vec<u8>) {
     let from = escaped(range.start());
     let to = match range.end() {
         RangeEnd::Single => after_key(range.start()),

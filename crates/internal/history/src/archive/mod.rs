@@ -235,7 +235,8 @@ impl Archive {
             Some(writer) => writer,
             closed => closed.insert(self.open(store, store_id, now)?),
         };
-        let (view, state) = (store.view(), writer.state);
+        let view = store.view();
+        let state = writer.state;
         let unusable = match state.seal.filter(|_| !is_in_use) {
             _ if self.is_damaged.load(Ordering::Relaxed) => Some(Unusable::Damaged),
             _ if state.store_id != store_id => Some(Unusable::Foreign),

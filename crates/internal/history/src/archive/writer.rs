@@ -103,7 +103,8 @@ impl Writer {
         if is_old || self.unreclaimed_bytes >= RECLAIM_BYTES.max(self.state.bytes / 4) {
             self.engine.reclaim(Family::History, Some(&self.state.start.to_bytes()))?;
             self.engine.reclaim(Family::Meta, None)?;
-            (self.unreclaimed_bytes, self.unreclaimed_since) = (0, None);
+            self.unreclaimed_bytes = 0;
+            self.unreclaimed_since = None;
         }
         Ok(())
     }
@@ -192,7 +193,9 @@ impl Writer {
 
     fn flush(&mut self, now: Duration) -> Result<(), EngineError> {
         self.engine.flush()?;
-        (self.durable, self.unflushed_bytes, self.flushed_at) = (self.state.end.revision, 0, now);
+        self.durable = self.state.end.revision;
+        self.unflushed_bytes = 0;
+        self.flushed_at = now;
         Ok(())
     }
 }

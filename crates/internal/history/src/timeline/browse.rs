@@ -55,7 +55,8 @@ impl Timeline<'_> {
             page.examine(key.len());
             let Some(put) = put else { continue };
             let child = Child::of(&key, prefix.len());
-            let (name, bytes) = (key.slice_ref(child.name), child.name.len());
+            let name = key.slice_ref(child.name);
+            let bytes = child.name.len();
             if !child.is_prefix {
                 page.push(TreeEntry::Key { key: name, modified: put.revision }, bytes);
                 continue;

@@ -1,7 +1,7 @@
 //! The changes of a key or a range, in the order of time.
 
 use stentor_mvcc::{ChangeId, Record};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::{Timeline, replaced};
 use crate::archive::format;
@@ -25,7 +25,7 @@ impl Timeline<'_> {
     /// Returns an error if a record can't be read.
     pub fn versions(&self, key: &[u8], up_to: Revision, limit: usize) -> Result<Page<Record, Revision>, Error> {
         let index = self.view.index();
-        let entry = index.entries_in(&KeyRange::key(key.to_vec())).next();
+        let entry = index.entries_in(&KeyInterval::key(key.to_vec())).next();
         let stored = entry.into_iter().flat_map(|entry| entry.changes().map(|change| change.id));
         // The index may still list compacted changes whose records are gone. The store keeps only the newest of them.
         let stored = stored.take_while(|id| id.revision >= self.compacted);
@@ -59,7 +59,7 @@ impl Timeline<'_> {
     /// revision, and [`Error::Skipped`] if it lies between two skipped revisions.
     pub fn changes(
         &self,
-        range: &KeyRange,
+        range: &KeyInterval,
         from: ChangeId,
         with_replaced: bool,
         limit: usize,

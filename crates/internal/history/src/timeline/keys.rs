@@ -7,7 +7,7 @@ use bytes::Bytes;
 use stentor_mvcc::ChangeId;
 use stentor_mvcc::engine::{Family, Read, Scan};
 use stentor_mvcc::key_index::KeyChange;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::Timeline;
 use crate::Error;
@@ -24,7 +24,7 @@ impl<'a> Timeline<'a> {
     /// so that callers can bound their work.
     pub(super) fn keys(
         &self,
-        range: &KeyRange,
+        range: &KeyInterval,
         at: Revision,
     ) -> Result<impl Iterator<Item = Result<KeyState, Error>> + use<'a>, Error> {
         let archived = self.archive_at(at).map(|archive| ArchivedKeys::new(archive, range, at)).transpose()?;
@@ -41,7 +41,8 @@ pub(super) fn join<T>(
     left: impl Iterator<Item = Result<(Bytes, T), Error>>,
     right: impl Iterator<Item = Result<(Bytes, T), Error>>,
 ) -> impl Iterator<Item = Result<(Bytes, Option<T>, Option<T>), Error>> {
-    let (mut left, mut right) = (left.peekable(), right.peekable());
+    let mut left = left.peekable();
+    let mut right = right.peekable();
     iter::from_fn(move || {
         let order = match (left.peek(), right.peek()) {
             (Some(Ok((left, _))), Some(Ok((right, _)))) => left.cmp(right),
@@ -71,7 +72,7 @@ struct ArchivedKeys<'a> {
 }
 
 impl<'a> ArchivedKeys<'a> {
-    fn new(archive: &'a dyn Read, range: &KeyRange, at: Revision) -> Result<ArchivedKeys<'a>, Error> {
+    fn new(archive: &'a dyn Read, range: &KeyInterval, at: Revision) -> Result<ArchivedKeys<'a>, Error> {
         let (start, end) = format::index_bounds(range);
         let scan = archive.scan(Family::Meta, &start, Some(&end))?;
         let mut keys = ArchivedKeys { archive, at, end, scan, current: None };

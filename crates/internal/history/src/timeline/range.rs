@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use stentor_mvcc::Record;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::Timeline;
 use super::keys::join;
@@ -25,7 +25,7 @@ impl Timeline<'_> {
     ///
     /// # Errors
     /// Returns [`Error::TooOld`] or [`Error::Future`] if the revision can't be read.
-    pub fn range(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<Page<Record, Bytes>, Error> {
+    pub fn range(&self, range: &KeyInterval, at: Revision, limit: usize) -> Result<Page<Record, Bytes>, Error> {
         self.check(at)?;
         let mut page = PageBuilder::new(limit);
         for state in self.keys(range, at)? {
@@ -50,7 +50,7 @@ impl Timeline<'_> {
     /// Returns [`Error::TooOld`] or [`Error::Future`] if one of the revisions can't be read.
     pub fn diff(
         &self,
-        range: &KeyRange,
+        range: &KeyInterval,
         from: Revision,
         to: Revision,
         limit: usize,
@@ -63,7 +63,8 @@ impl Timeline<'_> {
             if page.is_full() {
                 return Ok(page.finish(Some(key)));
             }
-            let (before, after) = (before.flatten(), after.flatten());
+            let before = before.flatten();
+            let after = after.flatten();
             if before == after {
                 page.examine(key.len());
                 continue;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use stentor_mvcc::{ChangeId, work};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::{Change, Timeline};
 use crate::archive::format;
@@ -21,7 +21,7 @@ impl Timeline<'_> {
     /// Returns an error if a record can't be read.
     pub fn changes_before(
         &self,
-        range: &KeyRange,
+        range: &KeyInterval,
         mut before: ChangeId,
         with_replaced: bool,
         limit: usize,
@@ -40,7 +40,8 @@ impl Timeline<'_> {
 
         // Engines only scan forwards, so this reads ever longer spans of revisions. The first one is always finished.
         before = before.min(self.compacted.into());
-        let (mut scanned, mut span) = (PageBuilder::<()>::new(1), 1_i64);
+        let mut scanned = PageBuilder::<()>::new(1);
+        let mut span = 1_i64;
         while before > state.start && !page.is_full() {
             let from = state.start.max(Revision::new(before.revision.get() - span).unwrap_or_default().into());
             let mut found = VecDeque::new();
@@ -63,13 +64,14 @@ impl Timeline<'_> {
                 self.add_change(&mut page, self.record(id)?, with_replaced)?;
                 before = id;
             }
-            (before, span) = (from, span.saturating_mul(2));
+            before = from;
+            span = span.saturating_mul(2);
         }
         Ok(page.finish((before > state.start).then_some(before)))
     }
 
     /// Returns the `most` newest changes of a range before a position that were not compacted, newest first.
-    fn newest_stored(&self, range: &KeyRange, before: ChangeId, most: usize) -> Vec<ChangeId> {
+    fn newest_stored(&self, range: &KeyInterval, before: ChangeId, most: usize) -> Vec<ChangeId> {
         if before <= self.compacted.into() {
             return Vec::new();
         }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use memchr::memmem::Finder;
 use stentor_mvcc::{Record, work};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::Timeline;
 use crate::page::{PageBuilder, size};
@@ -47,14 +47,15 @@ impl Timeline<'_> {
     /// Returns [`Error::TooOld`] or [`Error::Future`] if the revision can't be read.
     pub fn search(
         &self,
-        ranges: &[KeyRange],
+        ranges: &[KeyInterval],
         at: Revision,
         search: Search<'_>,
         limit: usize,
     ) -> Result<Searched, Error> {
         self.check(at)?;
         let text = if search.match_case { search.text.to_vec() } else { search.text.to_ascii_lowercase() };
-        let (finder, mut lowercase) = (Finder::new(&text), Vec::new());
+        let finder = Finder::new(&text);
+        let mut lowercase = Vec::new();
         let mut find = |bytes: &[u8]| {
             work::add(bytes.len() as u64);
             if search.match_case {
@@ -64,7 +65,8 @@ impl Timeline<'_> {
             lowercase.make_ascii_lowercase();
             finder.find(&lowercase)
         };
-        let (mut page, mut keys) = (PageBuilder::new(limit), 0);
+        let mut page = PageBuilder::new(limit);
+        let mut keys = 0;
         for range in ranges {
             for state in self.keys(range, at)? {
                 let (key, put) = state?;

@@ -43,12 +43,15 @@ struct Era {
 /// Returns all eras, newest first.
 fn eras(jumps: &[ClockJump]) -> Vec<Era> {
     let mut eras = Vec::new();
-    let (mut ended_at, mut ended_ms, mut jumped_ms) = (i64::MAX, u64::MAX, 0_i128);
+    let mut ended_at = i64::MAX;
+    let mut ended_ms = u64::MAX;
+    let mut jumped_ms = 0_i128;
     // The first era begins with the empty store.
     for jump in jumps.iter().rev().chain([&ClockJump::default()]) {
         let is_believed = jumped_ms.abs() <= CLOCK_TOLERANCE_MS.into();
         eras.push(Era { began_at: jump.revision, ended_at, began_ms: jump.to_unix_ms, ended_ms, is_believed });
-        (ended_at, ended_ms) = (jump.revision, jump.from_unix_ms);
+        ended_at = jump.revision;
+        ended_ms = jump.from_unix_ms;
         jumped_ms += i128::from(jump.to_unix_ms) - i128::from(jump.from_unix_ms);
     }
     eras
@@ -79,7 +82,8 @@ impl Timeline<'_> {
     /// # Errors
     /// Returns [`Error::TooOld`] if the time is before the [oldest](Timeline::oldest) revision.
     pub fn revision_at(&self, unix_ms: u64, jumps: &[ClockJump]) -> Result<Resolved, Error> {
-        let (oldest, eras) = (self.oldest()?, eras(jumps));
+        let oldest = self.oldest()?;
+        let eras = eras(jumps);
         let begun = || eras.iter().filter(|era| era.began_ms <= unix_ms);
         let believed = begun().find(|era| era.is_believed && unix_ms <= era.ended_ms);
         let era = believed.or_else(|| begun().next()).ok_or(Error::TooOld { oldest })?;

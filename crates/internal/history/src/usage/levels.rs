@@ -3,7 +3,7 @@
 use std::iter;
 
 use stentor_mvcc::View;
-use stentor_proto::{KeyRange, RangeEnd};
+use stentor_proto::{KeyInterval, RangeEnd};
 
 use super::ROWS_PER_FIGURE;
 use crate::tree::{Child, keys_from};
@@ -16,7 +16,7 @@ const MAX_SPLITS: usize = 8;
 
 /// The prefixes whose children are rows: the requested one, and those below it that are split.
 pub(super) struct Levels<'a> {
-    range: KeyRange,
+    range: KeyInterval,
     /// Sorted, so a level comes after those that contain it.
     levels: Vec<&'a [u8]>,
 }
@@ -37,7 +37,7 @@ impl<'a> Levels<'a> {
     }
 
     /// Returns the keys with the requested prefix.
-    pub(super) fn range(&self) -> &KeyRange {
+    pub(super) fn range(&self) -> &KeyInterval {
         &self.range
     }
 
@@ -53,7 +53,7 @@ impl<'a> Levels<'a> {
     }
 
     /// Returns the row that contains a whole range within the prefix, if there is one.
-    pub(super) fn row_around<'k>(&self, range: &'k KeyRange) -> Option<Child<'k>> {
+    pub(super) fn row_around<'k>(&self, range: &'k KeyInterval) -> Option<Child<'k>> {
         Some(self.row_of(range.start())).filter(|row| range.single().is_some() || covers(&row.range(), range))
     }
 }
@@ -70,7 +70,7 @@ fn children<'a>(view: &'a View, prefix: &[u8]) -> impl Iterator<Item = Child<'a>
 /// Returns the child that has nearly all of the `keys`, if it consists of a few smaller prefixes.
 fn dominant_child<'a>(view: &'a View, prefix: &[u8], keys: u64) -> Option<&'a [u8]> {
     let range = keys_from(prefix, &[]);
-    let before = view.count(&KeyRange::interval(KeyRange::all().start().clone(), range.start().clone()));
+    let before = view.count(&KeyInterval::interval(KeyInterval::all().start().clone(), range.start().clone()));
     // A child with most keys contains the middle one.
     let middle = view.index().nth_live(before + view.count(&range) / 2).filter(|entry| range.contains(entry.key()))?;
     let child = Child::of(middle.key(), prefix.len());
@@ -82,7 +82,7 @@ fn dominant_child<'a>(view: &'a View, prefix: &[u8], keys: u64) -> Option<&'a [u
 }
 
 /// Returns whether all keys of `inner` are in `outer`.
-pub(super) fn covers(outer: &KeyRange, inner: &KeyRange) -> bool {
+pub(super) fn covers(outer: &KeyInterval, inner: &KeyInterval) -> bool {
     outer.contains(inner.start())
         && match (outer.end(), inner.end()) {
             (RangeEnd::Unbounded, _) | (_, RangeEnd::Single) => true,

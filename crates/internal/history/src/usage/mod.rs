@@ -16,7 +16,7 @@ use std::ops::AddAssign;
 
 use bytes::Bytes;
 use stentor_mvcc::View;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::peerpb::WatchedRanges;
 use stentor_proto::storagepb::ClockJump;
 
@@ -127,14 +127,15 @@ pub fn usage(
 ) -> Result<Breakdown, Error> {
     let levels = Levels::new(view, prefix);
     let writes = RecentWrites::sample(view, now_unix_ms, clock_jumps)?;
-    let (mut activity, mut rest) = (BTreeMap::<&[u8], Activity>::new(), Activity::default());
+    let mut activity = BTreeMap::<&[u8], Activity>::new();
+    let mut rest = Activity::default();
     for key in writes.keys().filter(|key| levels.range().contains(key)) {
         activity.entry(levels.row_of(key).name).or_default().writes += 1;
     }
     for member in watchers {
         rest.watchers += member.others;
         for watched in &member.ranges {
-            let range = KeyRange::from_wire(watched.key.clone(), watched.range_end.clone());
+            let range = KeyInterval::from_wire(watched.key.clone(), watched.range_end.clone());
             // The other member may have split the rows differently.
             let is_in_row = levels.row_around(&range).is_some();
             let row = if is_in_row { activity.entry(levels.row_of(&watched.key).name).or_default() } else { &mut rest };

@@ -80,12 +80,14 @@ impl<'a> Parts<'a> {
         precision: Precision,
     ) -> Result<Parts<'a>, Error> {
         let mut rows: BTreeMap<_, _> = wanted.iter().map(|name| (*name, Part::default())).collect();
-        let (mut largest, mut all) = (FIGURES.map(|_| BinaryHeap::new()), Part::default());
+        let mut largest = FIGURES.map(|_| BinaryHeap::new());
+        let mut all = Part::default();
         let mut entries = view.index().entries_in(levels.range()).peekable();
         // A row must be counted before it is measured, so a second iterator follows the first one.
         let mut again = view.index().entries_in(levels.range());
         while let Some(row) = entries.peek().map(|entry| levels.row_of(entry.key())) {
-            let (mut part, mut length) = (Part::default(), 0);
+            let mut part = Part::default();
+            let mut length = 0;
             let is_in_row = |key: &[u8]| if row.is_prefix { key.starts_with(row.name) } else { key == row.name };
             while let Some(entry) = entries.next_if(|entry| is_in_row(entry.key())) {
                 part.count(view, entry);
@@ -157,7 +159,8 @@ impl<'a> Parts<'a> {
     /// Returns whether the sizes are exact, or close to those of a store of `bytes`. Scales estimates that are close or
     /// too high, so that they add up.
     fn fit(&mut self, bytes: u64) -> bool {
-        let (mut estimated, mut exact) = (0_u64, 0_u64);
+        let mut estimated = 0_u64;
+        let mut exact = 0_u64;
         for size in self.rows.values().chain([&self.others]).flat_map(|part| [part.current_bytes, part.history_bytes]) {
             *(if size.is_estimate { &mut estimated } else { &mut exact }) += size.value;
         }
@@ -171,7 +174,8 @@ impl<'a> Parts<'a> {
             for size in [&mut part.current_bytes, &mut part.history_bytes].into_iter().filter(|size| size.is_estimate) {
                 // Scaling by the remainder keeps rounding errors out of the sum.
                 let scaled = scale(size.value, rest, estimated);
-                (estimated, rest) = (estimated - size.value, rest - scaled);
+                estimated = estimated - size.value;
+                rest = rest - scaled;
                 size.value = scaled;
             }
             part.bytes.value = scale(part.bytes.value, part.current_bytes.value, unscaled);

@@ -68,10 +68,14 @@ impl Part {
         entries: &mut dyn Iterator<Item = KeyEntry<'_>>,
         reads: &dyn Fn(u64) -> u64,
     ) -> Result<(), Error> {
-        let (current_reads, replaced_reads) = (reads(self.keys), reads(self.replaced));
+        let current_reads = reads(self.keys);
+        let replaced_reads = reads(self.replaced);
         let mut picks_current = picker(self.keys, current_reads);
         let mut picks_replaced = picker(self.replaced, replaced_reads);
-        let (mut bytes, mut current, mut replaced, mut deleted) = (0, 0, 0, 0);
+        let mut bytes = 0;
+        let mut current = 0;
+        let mut replaced = 0;
+        let mut deleted = 0;
         for entry in entries {
             for (age, KeyChange { id, tombstone }) in counted(view, entry).enumerate() {
                 if tombstone {
@@ -96,7 +100,8 @@ impl Part {
 /// Iterates over the changes of a key that count towards the quota once a compaction has finished, newest first. The
 /// index may list older ones, whose records may be gone.
 fn counted<'a>(view: &View, entry: KeyEntry<'a>) -> impl Iterator<Item = KeyChange> + use<'a> {
-    let (compacted, mut is_compacted) = (view.compacted().unwrap_or_default(), false);
+    let compacted = view.compacted().unwrap_or_default();
+    let mut is_compacted = false;
     entry.changes().take_while(move |change| {
         work::add(work::KEY);
         let was_replaced = std::mem::replace(&mut is_compacted, change.id.revision <= compacted);
@@ -113,7 +118,8 @@ fn tombstone_bytes(key: &[u8], id: ChangeId) -> u64 {
 
 /// Returns a function that says for each of `count` puts in turn whether it is in the sample.
 fn picker(count: u64, reads: u64) -> impl FnMut() -> bool {
-    let (mut sample, mut positions) = (sample_positions(count, reads).peekable(), 0_u64..);
+    let mut sample = sample_positions(count, reads).peekable();
+    let mut positions = 0_u64..;
     move || positions.next().is_some_and(|position| sample.next_if_eq(&position).is_some())
 }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use stentor_mvcc::View;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::peerpb::{WatchedRanges, watched_ranges};
 
 use super::levels::{Levels, covers};
@@ -14,9 +14,10 @@ const MAX_ROWS: usize = 10_000;
 
 /// Counts the watchers within a prefix by the rows of [`usage`](crate::usage), with the most watchers first. `watchers`
 /// must call its argument with the range of each watcher.
-pub fn watched(view: &View, prefix: &[u8], watchers: impl FnOnce(&mut dyn FnMut(&KeyRange))) -> WatchedRanges {
+pub fn watched(view: &View, prefix: &[u8], watchers: impl FnOnce(&mut dyn FnMut(&KeyInterval))) -> WatchedRanges {
     let levels = Levels::new(view, prefix);
-    let (mut rows, mut all) = (BTreeMap::<Vec<u8>, u64>::new(), WatchedRanges::default());
+    let mut rows = BTreeMap::<Vec<u8>, u64>::new();
+    let mut all = WatchedRanges::default();
     watchers(&mut |range| {
         if !covers(levels.range(), range) {
             return;

@@ -9,7 +9,7 @@ use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
 use stentor_mvcc::snapshot::restore;
 use stentor_mvcc::{ChangeId, CompactionStep};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use crate::fixture::{Fixture, UNLIMITED, all, revision};
 
@@ -46,7 +46,7 @@ fn a_new_archive_has_what_was_compacted_since_the_start() {
     fixture.compact();
     let oldest = fixture.read(|timeline| timeline.oldest()).unwrap();
     assert_eq!((oldest.revision, oldest.unix_ms), (first, fixture.now_ms));
-    let changes = fixture.read(|timeline| timeline.changes(&KeyRange::all(), first.into(), true, 10)).unwrap().items;
+    let changes = fixture.read(|timeline| timeline.changes(&KeyInterval::all(), first.into(), true, 10)).unwrap().items;
     let replaced: Vec<_> = changes.into_iter().map(|change| change.replaced.unwrap().id.revision.get()).collect();
     assert_eq!(replaced, [2, 3, 4]);
 }
@@ -145,7 +145,7 @@ fn a_damaged_archive_is_set_aside_until_it_would_have_expired() {
 fn a_reader_that_finds_damage_continues_without_the_archive() {
     let fixture = with_history();
     fixture.archive_disk.disk().damage(Family::History, &ChangeId::from(revision(5)).to_bytes());
-    let read = fixture.read(|timeline| timeline.range(&KeyRange::all(), revision(5), 10));
+    let read = fixture.read(|timeline| timeline.range(&KeyInterval::all(), revision(5), 10));
     assert!(matches!(read, Err(Error::TooOld { .. })));
     assert_eq!(fixture.step().unwrap(), Step::SetAside(Unusable::Damaged));
 }
@@ -225,10 +225,10 @@ fn a_quiet_key_can_be_read_for_the_whole_retention() {
 fn a_large_deletion_is_archived_and_trimmed_in_steps() {
     let mut fixture = Fixture::new(Retention { age: Duration::from_secs(1), ..UNLIMITED });
     let filled = (0..1_500).map(|n| fixture.put(format!("/dir/{n:04}"), "v")).last().unwrap();
-    let deleted = fixture.delete(&KeyRange::all());
+    let deleted = fixture.delete(&KeyInterval::all());
     fixture.put("/other", "v");
     fixture.compact();
-    let all_keys = KeyRange::all();
+    let all_keys = KeyInterval::all();
     assert_eq!(fixture.read(|timeline| timeline.range(&all_keys, filled, 10_000)).unwrap().items.len(), 1_500);
     let deletions = fixture.read(|timeline| all(deleted.into(), |from| timeline.changes(&all_keys, from, false, 100)));
     assert_eq!(deletions.unwrap().len(), 1_501);
@@ -251,6 +251,6 @@ fn a_large_deletion_is_archived_and_trimmed_in_steps() {
 fn pages_are_bounded_by_size() {
     let fixture = Fixture::new(UNLIMITED);
     let newest = (0..5).map(|n| fixture.put([b'a' + n], vec![0; PAGE_BYTES / 2])).last().unwrap();
-    let page = fixture.read(|timeline| timeline.range(&KeyRange::all(), newest, 100)).unwrap();
+    let page = fixture.read(|timeline| timeline.range(&KeyInterval::all(), newest, 100)).unwrap();
     assert_eq!((page.items.len(), page.next), (2, Some(Bytes::from("c"))));
 }

@@ -9,7 +9,7 @@ use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::{Responses, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 pub(crate) const UNLIMITED: Retention = Retention { age: Duration::MAX, quota_bytes: u64::MAX };
 
@@ -61,7 +61,7 @@ impl Fixture {
         self.write(|group| group.put(&put).map(drop))
     }
 
-    pub(crate) fn delete(&self, range: &KeyRange) -> Revision {
+    pub(crate) fn delete(&self, range: &KeyInterval) -> Revision {
         let (key, range_end) = range.to_wire();
         self.write(|group| group.delete_range(&DeleteRangeRequest { key, range_end, prev_kv: false }).map(drop))
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use stentor_history::Search;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 
 use crate::fixture::{Fixture, UNLIMITED, all};
 
@@ -18,7 +18,7 @@ fn old_changes_are_found_at_once_and_archived_ones_page_by_page() {
     let fixture = Fixture::new(UNLIMITED);
     let revision = fixture.put("/config/a", "1");
     write_much(&fixture);
-    let config = KeyRange::prefix("/config/");
+    let config = KeyInterval::prefix("/config/");
     let page = |before| fixture.read(|timeline| timeline.changes_before(&config, before, false, 10));
     let start = fixture.store.view().revision().next().into();
     let first = page(start).unwrap();
@@ -36,7 +36,7 @@ fn a_search_of_values_continues_where_it_has_stopped() {
     let at = fixture.put("/z", "a Needle");
     let page = |start: &Bytes, in_values, match_case| {
         let search = Search { text: b"neeDLE", in_values, match_case };
-        fixture.read(|timeline| timeline.search(&[KeyRange::from_key(start.clone())], at, search, 10)).unwrap()
+        fixture.read(|timeline| timeline.search(&[KeyInterval::from_key(start.clone())], at, search, 10)).unwrap()
     };
     let keys_only = page(&"/".into(), false, false);
     assert_eq!((keys_only.page.items.len(), keys_only.keys, keys_only.page.next), (0, 71, None));

@@ -11,7 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 use stentor_harness::settings;
 use stentor_history::{Change, Difference, Error, Precision, Retention, Search, Timeline, TreeEntry, usage};
 use stentor_mvcc::{ChangeId, Record};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use crate::fixture::{Fixture, UNLIMITED, all, revision};
 
@@ -35,18 +35,18 @@ struct Reached {
 struct Model(Vec<Record>);
 
 impl Model {
-    fn state(&self, range: &KeyRange, before: ChangeId) -> BTreeMap<Bytes, Record> {
+    fn state(&self, range: &KeyInterval, before: ChangeId) -> BTreeMap<Bytes, Record> {
         let changes = self.0.iter().filter(|change| change.id < before && range.contains(change.key()));
         let mut state: BTreeMap<_, _> = changes.map(|change| (change.key_bytes(), change.clone())).collect();
         state.retain(|_, change| !change.is_delete());
         state
     }
 
-    fn at(&self, range: &KeyRange, at: Revision) -> BTreeMap<Bytes, Record> {
+    fn at(&self, range: &KeyInterval, at: Revision) -> BTreeMap<Bytes, Record> {
         self.state(range, at.next().into())
     }
 
-    fn diff(&self, range: &KeyRange, from: Revision, to: Revision) -> Vec<Difference> {
+    fn diff(&self, range: &KeyInterval, from: Revision, to: Revision) -> Vec<Difference> {
         let (earlier, later) = (from.min(to), from.max(to));
         let deletion = |key: &Bytes| {
             let last = self.0.iter().rfind(|change| change.key() == key && change.id.revision <= later);
@@ -63,9 +63,9 @@ impl Model {
         pairs.filter(|pair| value(&pair.before) != value(&pair.after)).collect()
     }
 
-    fn changes(&self, range: &KeyRange, from: ChangeId) -> Vec<Change> {
+    fn changes(&self, range: &KeyInterval, from: ChangeId) -> Vec<Change> {
         let change = |record: &Record| {
-            let replaced = self.state(&KeyRange::key(record.key_bytes()), record.id).into_values().next();
+            let replaced = self.state(&KeyInterval::key(record.key_bytes()), record.id).into_values().next();
             Change { record: record.clone(), replaced }
         };
         self.0.iter().filter(|record| record.id >= from && range.contains(record.key())).map(change).collect()
@@ -73,14 +73,14 @@ impl Model {
 
     /// Returns the changes of a key that were not replaced before `oldest`, newest first.
     fn versions(&self, key: &[u8], oldest: Revision) -> Vec<Record> {
-        let key = KeyRange::key(key.to_vec());
+        let key = KeyInterval::key(key.to_vec());
         let later = self.changes(&key, oldest.next().into()).into_iter().rev().map(|change| change.record);
         later.chain(self.at(&key, oldest).into_values()).collect()
     }
 
     fn tree(&self, prefix: &[u8], at: Revision) -> Vec<TreeEntry> {
         let mut entries = Vec::new();
-        for (key, put) in self.at(&KeyRange::prefix(prefix.to_vec()), at) {
+        for (key, put) in self.at(&KeyInterval::prefix(prefix.to_vec()), at) {
             let name = key[prefix.len()..].iter().position(|&b| b == b'/').map(|at| key.slice(..=prefix.len() + at));
             match (name, entries.last_mut()) {
                 (Some(name), Some(TreeEntry::Prefix { prefix, keys, .. })) if name == *prefix => *keys += 1,
@@ -93,8 +93,8 @@ impl Model {
 }
 
 /// Returns the part of a range from a key on.
-fn rest(range: &KeyRange, start: Bytes) -> KeyRange {
-    KeyRange::from_wire(start, range.to_wire().1)
+fn rest(range: &KeyInterval, start: Bytes) -> KeyInterval {
+    KeyInterval::from_wire(start, range.to_wire().1)
 }
 
 fn check(
@@ -107,9 +107,9 @@ fn check(
     let [at, other] = [(); 2].map(|()| revision(random.random_range(oldest.get()..=newest.get())));
     let (key, prefix) = (*KEYS.choose(random).unwrap(), *PREFIXES.choose(random).unwrap());
     let range = match random.random_range(0..4) {
-        0 => KeyRange::key(key),
-        1 => KeyRange::interval(key, *KEYS[1..].choose(random).unwrap()),
-        _ => KeyRange::prefix(prefix),
+        0 => KeyInterval::key(key),
+        1 => KeyInterval::interval(key, *KEYS[1..].choose(random).unwrap()),
+        _ => KeyInterval::prefix(prefix),
     };
     let (first, limit) = (range.start().clone(), random.random_range(1..6));
 
@@ -150,7 +150,7 @@ fn check_usage(fixture: &Fixture, model: &Model, seed: u64) {
     let view = fixture.store.view();
     let found = usage(&view, b"", Precision::Exact, fixture.now_ms, &[], &[]).unwrap();
     let stored: u64 = found.rows.iter().map(|row| row.stored_bytes.value).sum();
-    let current: u64 = model.at(&KeyRange::all(), view.revision()).values().map(Record::logical_bytes).sum();
+    let current: u64 = model.at(&KeyInterval::all(), view.revision()).values().map(Record::logical_bytes).sum();
     assert_eq!(stored + found.unexplained_bytes, view.counted_bytes(), "seed {seed}");
     assert_eq!(stored - found.total.history_bytes.value, current, "seed {seed}");
     let is_compacting = view.compacted().is_some_and(|compacted| compacted > fixture.store.compaction_finished());
@@ -173,8 +173,8 @@ fn run(seed: u64, reached: &mut Reached) {
             // One key changes often, so that reads have to skip many of its versions.
             0..20 => drop(fixture.put(KEYS[1], [random.random_range(0..3)])),
             20..40 => drop(fixture.put(KEYS.choose(&mut random).unwrap(), [random.random_range(0..3)])),
-            40..45 => drop(fixture.delete(&KeyRange::key(*KEYS.choose(&mut random).unwrap()))),
-            45..47 => drop(fixture.delete(&KeyRange::prefix(*PREFIXES.choose(&mut random).unwrap()))),
+            40..45 => drop(fixture.delete(&KeyInterval::key(*KEYS.choose(&mut random).unwrap()))),
+            45..47 => drop(fixture.delete(&KeyInterval::prefix(*PREFIXES.choose(&mut random).unwrap()))),
             47..52 if before > compacted => {
                 fixture.store.compact(revision(random.random_range(compacted.get() + 1..=before.get()))).unwrap();
             }

@@ -1,7 +1,7 @@
 //! Times are mapped to revisions, also if clocks jump.
 
 use stentor_history::Error;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::storagepb::ClockJump;
 
 use crate::fixture::{Fixture, UNLIMITED, revision};
@@ -110,7 +110,7 @@ fn times_of_skipped_revisions_are_unreliable() {
 
 #[test]
 fn skipped_revisions_are_refused() {
-    let (fixture, all) = (with_skipped_revisions(), KeyRange::all());
+    let (fixture, all) = (with_skipped_revisions(), KeyInterval::all());
     let is_refused = |result: Result<(), Error>| match result {
         Err(Error::Skipped { .. }) => true,
         other => other.map(|()| false).unwrap(),

@@ -1,11 +1,11 @@
 //! Figures by prefix: exact for small ones, and close for large ones.
 
 use stentor_history::{Breakdown, Figure, Precision, Usage, usage, watched};
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 
 use crate::fixture::{Fixture, UNLIMITED};
 
-fn measure(fixture: &Fixture, prefix: &str, precision: Precision, watchers: &[KeyRange]) -> Breakdown {
+fn measure(fixture: &Fixture, prefix: &str, precision: Precision, watchers: &[KeyInterval]) -> Breakdown {
     let view = fixture.store.view();
     let watched = watched(&view, prefix.as_bytes(), |visit| watchers.iter().for_each(visit));
     usage(&view, prefix.as_bytes(), precision, fixture.now_ms, &[], &[watched]).unwrap()
@@ -31,9 +31,14 @@ fn small_prefixes_are_exact() {
         fixture.put(key, "123456");
     }
     fixture.now_ms += 60_000;
-    fixture.delete(&KeyRange::key("/a/gone"));
-    let watchers =
-        [KeyRange::prefix("/a/"), KeyRange::key("/a/9"), KeyRange::prefix("/"), KeyRange::all(), KeyRange::key("/z/1")];
+    fixture.delete(&KeyInterval::key("/a/gone"));
+    let watchers = [
+        KeyInterval::prefix("/a/"),
+        KeyInterval::key("/a/9"),
+        KeyInterval::prefix("/"),
+        KeyInterval::all(),
+        KeyInterval::key("/z/1"),
+    ];
     let found = measure(&fixture, "/", Precision::Sampled, &watchers);
     let expected = Usage {
         key: "/a/".into(),
@@ -92,7 +97,7 @@ fn busy_and_large_keys_are_found_among_many() {
     }
     fixture.now_ms += 60_000;
     fixture.put("3333", "v");
-    let sampled = measure(&fixture, "", Precision::Sampled, &[KeyRange::key("2222")]);
+    let sampled = measure(&fixture, "", Precision::Sampled, &[KeyInterval::key("2222")]);
     assert!(sampled.rows.len() < 1_000);
     assert_eq!((row(&sampled, "3333").writes_per_minute, row(&sampled, "2222").watchers), (exact(6), exact(1)));
     assert_eq!(row(&measure(&fixture, "", Precision::Exact, &[]), "4321").bytes, exact(100_004));
@@ -119,7 +124,7 @@ fn deleted_values_are_blamed_wherever_they_hide() {
         for (n, bytes) in [(0, 3 << 20), (1, 1 << 20)] {
             fixture.put(format!("{hog}{n}"), vec![0; bytes]);
         }
-        fixture.delete(&KeyRange::prefix(hog));
+        fixture.delete(&KeyInterval::prefix(hog));
         for (precision, prefix) in [(Precision::Sampled, ""), (Precision::Sampled, "/"), (Precision::Exact, "")] {
             let blamed = largest(&fixture, prefix, precision);
             assert!(blamed.key == row && blamed.history_bytes.value > 3 << 20, "{hog}: {blamed:?}");

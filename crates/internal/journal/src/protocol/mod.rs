@@ -309,8 +309,12 @@ impl Protocol {
         debug_assert!(self.sent.is_none(), "the reply would be compared with the wrong place");
         // The batch may be among the skipped rows.
         self.unknown = None;
-        (self.cursor, self.hinted, self.misses) = (cursor, u64::MAX, 0);
-        (self.needs_snapshot, self.has_caught_up, self.is_verified) = (false, false, false);
+        self.cursor = cursor;
+        self.hinted = u64::MAX;
+        self.misses = 0;
+        self.needs_snapshot = false;
+        self.has_caught_up = false;
+        self.is_verified = false;
     }
 
     /// Returns when [`Protocol::tick`] must be called, even if an exchange is under way.
@@ -376,7 +380,8 @@ impl Protocol {
 
     /// Returns the claim that belongs into the next batch.
     fn claim(&self) -> Option<Claim> {
-        let (own, term) = (self.options.member, self.cursor.term + 1);
+        let own = self.options.member;
+        let term = self.cursor.term + 1;
         // A member that is behind doesn't know the current term, so its claim might have no effect.
         if !self.has_caught_up || self.claimed >= term {
             return None;
@@ -404,9 +409,11 @@ impl Protocol {
         let appends = self.may_append() && self.append_retry.is_none_or(|retry| retry.at <= now);
         let (append, batch) = server.filter(|_| appends).and_then(|server| self.batch(server)).unzip();
         let is_beat = self.others.listed_at.is_none_or(|at| now >= at + election_timeout / BEATS_PER_TIMEOUT);
-        let (reads_rows, lists_members) = (self.reads_rows(), is_beat || server.is_none());
+        let reads_rows = self.reads_rows();
+        let lists_members = is_beat || server.is_none();
         self.sent = Some(Sent { began: now, reads_rows, lists_members, batch });
-        (self.last_began, self.hinted) = (now, 0);
+        self.last_began = now;
+        self.hinted = 0;
         self.lapses_at = self.lapses_at.map(|at| at.min(now + election_timeout));
         let patience = if self.others.is_empty() { 2 * election_timeout } else { election_timeout };
         self.note.patience_ms = patience.as_millis() as u64;
@@ -443,7 +450,8 @@ impl Protocol {
             self.unknown = Some(Unknown { own, doubt: Doubt::Open });
             self.append_retry = Some(self.back_off(self.append_retry, now));
         }
-        (self.retry, self.is_verified) = (Some(self.back_off(self.retry, now)), false);
+        self.retry = Some(self.back_off(self.retry, now));
+        self.is_verified = false;
     }
 
     fn back_off(&self, last: Option<Retry>, now: Duration) -> Retry {
@@ -463,9 +471,12 @@ impl Protocol {
         self.tick(now);
         let Some(sent) = self.sent.take() else { return Ok(News::default()) };
         // Verify before using any part of the reply: it may come from another journal, or from one that has lost rows.
-        let (start, was_verified) = (self.cursor.place, verify(self.label, self.cursor.place, &reply)?);
+        let start = self.cursor.place;
+        let was_verified = verify(self.label, self.cursor.place, &reply)?;
         let Reply { server, head, has_appended, rows, present } = reply;
-        (self.retry, self.end, self.snapshot) = (None, head.end.position, head.snapshot);
+        self.retry = None;
+        self.end = head.end.position;
+        self.snapshot = head.snapshot;
         // A restored backup has older snapshots, and the rows after them.
         self.needs_snapshot &= (start.position == 0 && self.snapshot.is_some()) || self.has_snapshot_ahead();
         // Note the server before the presences and the horizon. Otherwise the first reply of a new server would release
@@ -508,7 +519,9 @@ impl Protocol {
         self.is_verified = was_verified || self.cursor.place != start;
         if self.is_verified && !self.needs_snapshot {
             // Vouch only here: the others take it as proof that this server has every row that this member has applied.
-            (self.note.beats, self.note.vouches_for, self.misses) = (self.note.beats + 1, Some(server), 0);
+            self.note.beats = self.note.beats + 1;
+            self.note.vouches_for = Some(server);
+            self.misses = 0;
             self.has_caught_up |= self.rows_behind() == 0;
             // Renewals of leases need both a horizon and appends.
             if horizon.is_some() && self.append_retry.is_none() {
@@ -529,7 +542,8 @@ impl Protocol {
         news.has_listed |= self.others.mentioned(author);
         // The order of the rows decides the election: of several claims for a term, all members accept only the first.
         if let Some(Claim { term, leader }) = claim.filter(|claim| claim.term == self.cursor.term + 1) {
-            (self.cursor.term, self.cursor.leader) = (term, leader);
+            self.cursor.term = term;
+            self.cursor.leader = leader;
             news.has_listed |= leader.is_some_and(|leader| self.others.mentioned(leader));
         }
         (self.cursor.place, self.cursor.bytes) = (place, self.cursor.bytes + bytes as u64 + ROW_OVERHEAD);

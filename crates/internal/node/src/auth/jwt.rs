@@ -140,7 +140,8 @@ impl Jwt {
         }
         let decode = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
         let (header, claims) = message.split_once('.')?;
-        let (header, claims) = (decode(header)?, decode(claims)?);
+        let header = decode(header)?;
+        let claims = decode(claims)?;
         if header.get("alg")?.as_str()? != self.algorithm {
             return None;
         }
@@ -218,7 +219,8 @@ mod tests {
             ("ES512", &ec521),
             ("EdDSA", &ed),
         ] {
-            let (private, public) = (pair.serialize_pem(), pair.public_key_pem());
+            let private = pair.serialize_pem();
+            let public = pair.public_key_pem();
             let both = Jwt::new(&settings(method, Some(private.clone()), Some(public.clone()))).unwrap();
             // Members without the private key verify tokens, and the private key alone is enough for both.
             let verifier = Jwt::new(&settings(method, None, Some(public))).unwrap();
@@ -261,10 +263,12 @@ mod tests {
         let pair = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
         let pkcs8 = pair.serialize_der();
         // For keys of this size, PKCS #8 is PKCS #1 behind 26 bytes.
-        let (private, public) = (pem("RSA PRIVATE KEY", &pkcs8[26..]), pem("RSA PUBLIC KEY", pair.public_key_raw()));
+        let private = pem("RSA PRIVATE KEY", &pkcs8[26..]);
+        let public = pem("RSA PUBLIC KEY", pair.public_key_raw());
         let jwt = Jwt::new(&settings("PS256", Some(private), Some(public))).unwrap();
         let token = jwt.issue("alice", 7, NOW_MS).unwrap();
-        let (message, mut signature) = (token.rsplit_once('.').unwrap().0, [0; 256]);
+        let message = token.rsplit_once('.').unwrap().0;
+        let mut signature = [0; 256];
         let key = RsaKeyPair::from_pkcs8(&pkcs8).unwrap();
         key.sign(&LONG_SALT, &SystemRandom::new(), message.as_bytes(), &mut signature).unwrap();
         assert!(jwt.identify(&format!("{message}.{}", BASE64.encode(signature)), NOW_MS).is_some());
@@ -272,7 +276,8 @@ mod tests {
 
     #[test]
     fn claims_are_checked_as_in_etcd() {
-        let (jwt, now) = (with_secret("HS256", "a secret"), NOW_MS / 1000);
+        let jwt = with_secret("HS256", "a secret");
+        let now = NOW_MS / 1000;
         let is_valid = |header: Value, more: &Value| {
             let mut claims = json!({"username": "alice", "revision": 7});
             claims.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
@@ -309,8 +314,8 @@ mod tests {
 
     #[test]
     fn unusable_keys_are_reported() {
-        let (one, other) =
-            (KeyPair::generate_for(&PKCS_ED25519).unwrap(), KeyPair::generate_for(&PKCS_ED25519).unwrap());
+        let one = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+        let other = KeyPair::generate_for(&PKCS_ED25519).unwrap();
         let error = |method, private, public| Jwt::new(&settings(method, private, public)).unwrap_err();
         assert!(matches!(error("none", None, None), JwtError::SignMethod(_)));
         assert!(matches!(error("RS256", None, None), JwtError::MissingKey(..)));

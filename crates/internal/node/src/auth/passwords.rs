@@ -86,7 +86,8 @@ impl Passwords {
         }
         let hash = user.and_then(User::password_hash).and_then(|hash| std::str::from_utf8(hash).ok());
         let hash = hash.filter(|hash| cost_of(hash).is_some()).unwrap_or(&self.unmatched).to_owned();
-        let (password, verified) = (password.to_owned(), self.verified.clone());
+        let password = password.to_owned();
+        let verified = self.verified.clone();
         let check = move || {
             if !bcrypt::verify(password, &hash).unwrap_or(false) {
                 attempt.reject();
@@ -114,7 +115,8 @@ impl Passwords {
             return Err(refuse("it is longer than 72 bytes"));
         }
         if !password.is_empty() {
-            let (cost, salt) = (self.cost, random_bytes(&*self.random));
+            let cost = self.cost;
+            let salt = random_bytes(&*self.random);
             let hash = self.threads.run(self.workers, move || bcrypt::hash_with_salt(password, cost, salt)).await?;
             return hash.map(|hash| hash.to_string()).map_err(|error| refuse(&error.to_string()));
         }

@@ -152,12 +152,14 @@ mod tests {
             ..Settings::default()
         };
         let (own, members) = several_members(&settings);
-        let (a, b) = (&members[0], &members[1]);
+        let a = &members[0];
+        let b = &members[1];
         let empty = |cluster_id, member_id| Err(Status::unavailable(no_data(cluster_id, member_id)));
         let running = |cluster_id, member_id, term, members: &[MemberRecord]| {
             Ok(MembersResponse { cluster_id, member_id, term, members: members.to_vec(), ..MembersResponse::default() })
         };
-        let (cluster, down) = (own.cluster_id, || Err(Status::unavailable("down")));
+        let cluster = own.cluster_id;
+        let down = || Err(Status::unavailable("down"));
         for (of_b, expected) in [
             (vec![empty(cluster, b.id)], "Create"),
             (vec![running(cluster, b.id, 1, &members)], "Create"),

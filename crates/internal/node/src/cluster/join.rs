@@ -311,7 +311,9 @@ mod tests {
             members: members.to_vec(),
             ..MembersResponse::default()
         };
-        let (a, b, c) = (member(1, "http://a:1"), member(2, "http://b:1"), member(3, "http://c:1"));
+        let a = member(1, "http://a:1");
+        let b = member(2, "http://b:1");
+        let c = member(3, "http://c:1");
         let joined = check(&settings, answer(&[a.clone(), b.clone()])).unwrap();
         assert_eq!((joined.cluster_id, joined.member_id, joined.members.len()), (9, 2, 2));
         let newer = MembersResponse { version: settings.supported_version + 1, ..answer(&[a.clone(), b.clone()]) };

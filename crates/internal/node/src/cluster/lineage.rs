@@ -27,7 +27,8 @@ pub(crate) fn fork_if_needed(
     settings: &Settings,
     environment: &Environment,
 ) -> Result<(), StartError> {
-    let (view, id) = (store.view(), identity.member_id);
+    let view = store.view();
+    let id = identity.member_id;
     if !settings.force_new_cluster && view.fork().is_none() {
         return Ok(());
     }

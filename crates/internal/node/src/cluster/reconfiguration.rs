@@ -33,7 +33,8 @@ pub(crate) fn change_of(entry: &LogEntry) -> Option<Change> {
 /// `MemberNotEnoughStarted` if the started members would not be a majority after the addition; `Unhealthy` if the
 /// reachable ones would not.
 pub(crate) fn may_add(members: &Members, is_active: impl Fn(u64) -> bool) -> Result<(), EtcdError> {
-    let (voters, started) = (members.voters().count(), started(members, None));
+    let voters = members.voters().count();
+    let started = started(members, None);
     // A single member may always get a second one.
     let is_first = voters == 1 && started == 1;
     if !is_first && started < majority(voters + 1) {

@@ -122,7 +122,8 @@ pub fn rejoin<'a>(
         if search.urls.is_empty() {
             return Err(RejoinError::Alone);
         }
-        let (mut next_line, mut last_hope) = (Instant::now(), Instant::now());
+        let mut next_line = Instant::now();
+        let mut last_hope = Instant::now();
         loop {
             match search.attempt().await {
                 Ok(joined) if joined.kept_log.is_some() => return Ok(joined),
@@ -275,7 +276,8 @@ mod tests {
         let moved = [member(1, "a"), member(2, "elsewhere"), member(3, "c")];
         assert_eq!(id_of_b((Some(9), Some(2)), &moved), Ok(2));
         let mut started = moved.clone();
-        (started[1].name, started[1].client_urls) = ("b".to_owned(), vec!["http://b:2".to_owned()]);
+        started[1].name = "b".to_owned();
+        started[1].client_urls = vec!["http://b:2".to_owned()];
         assert_eq!(id_of_b((Some(9), Some(3)), &started), Ok(2), "it was moved, and has the data of c");
         assert_eq!(id_of_b((Some(9), Some(4)), &moved), Err(RejoinError::NotAMember));
         assert_eq!(id_of_b((Some(8), Some(2)), &all), Err(RejoinError::OtherCluster { own: 8, theirs: 9 }));
@@ -293,7 +295,8 @@ mod tests {
 
     #[test]
     fn the_other_voters_must_be_a_majority() {
-        let (a, b) = (member(1, "a"), member(2, "b"));
+        let a = member(1, "a");
+        let b = member(2, "b");
         let learner = |member: &MemberRecord| MemberRecord { is_learner: true, ..member.clone() };
         assert_eq!(id_of_b((None, None), &[a.clone(), learner(&b)]), Ok(2));
         assert_eq!(id_of_b((None, None), &[learner(&a), b.clone()]), Err(RejoinError::TooFewVoters { voters: 1 }));

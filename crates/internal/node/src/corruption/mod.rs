@@ -56,7 +56,8 @@ async fn compare_hashes(node: &Node, at: Option<Revision>) -> Result<(Revision, 
             .collect(),
     )
     .await?;
-    let (hash, revision) = (own.hash.ok_or(EtcdError::Compacted)?, at.get());
+    let hash = own.hash.ok_or(EtcdError::Compacted)?;
+    let revision = at.get();
     let mut poll = Poll::new(node.view().members(), node.local.id(), hash.into());
     for (id, answer) in answers {
         let why = match &answer {
@@ -84,7 +85,8 @@ async fn gather(
     own: BoxFuture<'_, Result<HashKvResponse, Error>>,
     others: Vec<(u64, BoxFuture<'_, Answer>)>,
 ) -> Result<(HashKvResponse, Vec<(u64, Option<Answer>)>), Error> {
-    let (begun, too_late) = (Instant::now(), &CancellationToken::new());
+    let begun = Instant::now();
+    let too_late = &CancellationToken::new();
     let (ids, answers): (Vec<_>, Vec<_>) = others.into_iter().unzip();
     let answers = join_all(answers.into_iter().map(|answer| too_late.run_until_cancelled(answer)).collect::<Vec<_>>());
     let mut answers = pin!(maybe_done(answers));

@@ -20,7 +20,8 @@ const NO_MEMBER: u64 = 0;
 /// for it, until stopped.
 pub(crate) async fn run(node: Arc<Node>) {
     let checks = node.local.settings.corruption_checks;
-    let (mut newest, mut compacted) = (checks.newest.map(ticks), checks.compacted.map(ticks));
+    let mut newest = checks.newest.map(ticks);
+    let mut compacted = checks.compacted.map(ticks);
     // The last compacted revision at which all members were equal.
     let mut compared = Some(Revision::ZERO);
     loop {

@@ -29,7 +29,9 @@ pub(crate) async fn settle_doubts(node: Arc<Node>) {
 /// neither a majority nor the leader agrees. Cancel safe.
 pub(crate) async fn compare_checksums(local: &Local, backend: &Arc<dyn Backend>) -> bool {
     let Some(own) = local.checksums.newest() else { return false };
-    let (id, index, members) = (local.id(), own.index, local.view().members().clone());
+    let id = local.id();
+    let index = own.index;
+    let members = local.view().members().clone();
     let mut poll = Poll::new(&members, id, own.checksum);
     let ask = |voter| async move { (voter, backend.checksum(voter, index).await) };
     let mut answers: FuturesUnordered<_> = members.voters().filter(|voter| *voter != id).map(ask).collect();

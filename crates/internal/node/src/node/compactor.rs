@@ -88,7 +88,8 @@ impl Compactor {
     ) -> BoxFuture<'a, Result<Revision, ProposeError>> {
         Box::pin(async move {
             let mut reclaimed = self.reclaimed.subscribe();
-            let (revision, physical) = (request.revision, request.physical);
+            let revision = request.revision;
+            let physical = request.physical;
             let current = match self.writes.write(caller, Op::Compact(request)).await? {
                 Answer::Compact(current) => current,
                 answer => return Err(ProposeError::unexpected(&answer)),
@@ -112,7 +113,8 @@ impl Compactor {
     /// Disarms this member's NOSPACE alarm once compactions or revoked leases have freed enough space.
     pub(crate) async fn lift_space_alarm(self: Arc<Self>, lessor: Arc<Lessor>) {
         let own = self.writes.space_alarm();
-        let (mut compactions, mut leases) = (self.reclaimed.subscribe(), lessor.ended());
+        let mut compactions = self.reclaimed.subscribe();
+        let mut leases = lessor.ended();
         loop {
             let freed = tokio::select! {
                 biased;
@@ -353,7 +355,8 @@ mod tests {
     async fn a_new_leader_continues_the_compaction_schedule() {
         let start = Instant::now();
         let [mut first, mut second] = [(); 2].map(|()| Policy::periodic(Duration::from_secs(600)));
-        let (mut compacted, mut compactions) = (Revision::ZERO, Vec::new());
+        let mut compacted = Revision::ZERO;
+        let mut compactions = Vec::new();
         for look in 0..60i64 {
             let now = start + Duration::from_secs(60) * look as u32;
             let leads = look < 30;

@@ -67,7 +67,9 @@ impl History {
         let mut compactions = compacted.subscribe();
         // A store that was restored or salvaged has a new log. A forced one continues its own history.
         let store_id = self.local.identity.log_id();
-        let (started, mut is_failing, mut progress) = (Instant::now(), false, None::<ProgressLog>);
+        let started = Instant::now();
+        let mut is_failing = false;
+        let mut progress = None::<ProgressLog>;
         loop {
             let step = archive.step(self.local.store.mvcc(), store_id, started.elapsed());
             let end = match step {

@@ -173,7 +173,8 @@ impl Leadership {
                     // Without a leader, a separate log line reports that.
                     Err(_) if self.leader().is_some() => {
                         let progress = &self.local.progress;
-                        let (applied, committed) = (progress.applied(), progress.committed());
+                        let applied = progress.applied();
+                        let committed = progress.committed();
                         info!("catching up before serving clients: applied {applied} of {committed} log entries");
                     }
                     Err(_) => {}

@@ -50,7 +50,9 @@ impl Snapshot {
     /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
     pub fn next_chunk(self, max_bytes: usize) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
         Box::pin(async move {
-            let (threads, workers, mut snapshot) = (self.threads.clone(), self.local.environment.workers, self);
+            let threads = self.threads.clone();
+            let workers = self.local.environment.workers;
+            let mut snapshot = self;
             let read = move || snapshot.read(max_bytes).map(|chunk| (snapshot, chunk));
             threads.run(workers, read).await?
         })
@@ -131,13 +133,16 @@ impl Maintenance {
     /// Computes a hash, unless the future is dropped. A client that gives up and tries again would otherwise occupy all
     /// places for minutes, and keep compactions waiting.
     async fn hash(&self, hashed: Hashed) -> Result<KvHash, Error> {
-        let (store, metrics) = (self.local.store.clone(), &self.local.metrics.mvcc);
+        let store = self.local.store.clone();
+        let metrics = &self.local.metrics.mvcc;
         let histogram = if hashed == Hashed::Engine { &metrics.hash_duration } else { &metrics.hash_rev_duration };
-        let (histogram, caller) = (histogram.clone(), Arc::new(()));
+        let histogram = histogram.clone();
+        let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
         let hash = move || {
             // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
-            let (view, begun) = (store.view(), Instant::now());
+            let view = store.view();
+            let begun = Instant::now();
             view.hash(hashed, &|| waiting.strong_count() > 0)
                 .inspect(|_| histogram.observe(begun.elapsed().as_secs_f64()))
         };

@@ -104,7 +104,8 @@ impl Membership {
             return Ok(false);
         }
         self.begin_awaited_lineage().await?;
-        let (members, lineage) = (store.view().members().clone(), store.view().lineage());
+        let members = store.view().members().clone();
+        let lineage = store.view().lineage();
         // The store doesn't contain this member yet, or no longer does.
         let Some(known) = members.get(identity.member_id) else { return Ok(false) };
         let is_known = MemberRecord { held_index: known.held_index, ..self.own_record(known) } == *known;

@@ -50,7 +50,8 @@ impl Backend for Peers {
     }
 
     async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)> {
-        let (local, begun) = (&self.local, Instant::now());
+        let local = &self.local;
+        let begun = Instant::now();
         // This call needs neither a disk nor another member. Failures show up in calls that do.
         let answer = self.members(of).await.ok()?;
         local.metrics.network.answered(of, begun.elapsed());

@@ -83,7 +83,8 @@ impl Refusals {
         if ![FOREIGN, SUPERSEDED, EtcdError::ClusterIDMismatch.text()].contains(&reason) {
             return;
         }
-        let (now, was_refused) = (Instant::now(), local.standing.borrow().is_refused);
+        let now = Instant::now();
+        let was_refused = local.standing.borrow().is_refused;
         let mut by_member = self.by_member.lock();
         let recent = by_member.get(&by).map(|last| last.logged).filter(|logged| now < *logged + LOG_INTERVAL);
         by_member.insert(by, Refusal { is_superseded: reason == SUPERSEDED, logged: recent.unwrap_or(now) });

@@ -70,7 +70,8 @@ async fn try_send(context: &LinkContext, to: u64, url: &str, mut message: Option
         return Err(Status::unavailable("the data of this member is disputed"));
     }
     let channel = local.environment.dialer.bulk_channel(url)?;
-    let (store, workers) = (local.store.clone(), local.environment.workers);
+    let store = local.store.clone();
+    let workers = local.environment.workers;
     let begun = workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION"))).await;
     let (view, reader) = begun.map_err(|e| Status::unavailable(e.to_string()))?.map_err(internal)?;
     // The store may have advanced since the message was created, so the message gets the position of this view.
@@ -116,7 +117,8 @@ async fn feed(
         let step = workers.blocking(move || (reader.next_chunk(CHUNK_BYTES), reader));
         let (chunk, rest) = step.await.map_err(|e| Status::unavailable(e.to_string()))?;
         let Some(chunk) = chunk.map_err(internal)? else { return Ok(()) };
-        (request, reader) = (SnapshotRequest { chunk, ..SnapshotRequest::default() }, rest);
+        request = SnapshotRequest { chunk, ..SnapshotRequest::default() };
+        reader = rest;
     }
 }
 
@@ -134,7 +136,8 @@ mod tests {
         let reader = store.snapshot("test").unwrap();
         store.compact(store.view().revision()).unwrap();
         assert_eq!(store.compact_step(1).unwrap(), CompactionStep::Waiting);
-        let ((requests, _unread), begun) = (mpsc::channel(1), Instant::now());
+        let (requests, _unread) = mpsc::channel(1);
+        let begun = Instant::now();
         let fed = feed(SnapshotRequest::default(), reader, requests, Workers::Tasks, Counter::default()).await;
         assert_eq!((fed.unwrap_err().code(), begun.elapsed()), (tonic::Code::DeadlineExceeded, STALL_TIME));
         assert_ne!(store.compact_step(1).unwrap(), CompactionStep::Waiting);

@@ -123,7 +123,8 @@ mod tests {
     #[test]
     fn reads_wait_until_served_or_cancelled() {
         let pending = Arc::new(Pending::new(7, u64::MAX));
-        let (first, second) = (pending.next_id(), pending.next_id());
+        let first = pending.next_id();
+        let second = pending.next_id();
         assert_eq!((first.number, second.number), (u64::MAX, 0));
         let (answer, mut given_up) = oneshot::channel();
         let first = pending.wait(first, Box::default(), answer);

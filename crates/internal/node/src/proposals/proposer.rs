@@ -112,7 +112,8 @@ impl Proposer {
         if bytes > self.local.settings.max_request_bytes {
             return Err(EtcdError::RequestTooLarge.into());
         }
-        let (needed, cluster) = (entry.op.as_ref().and_then(log_entry::introduced_in), self.local.store.version());
+        let needed = entry.op.as_ref().and_then(log_entry::introduced_in);
+        let cluster = self.local.store.version();
         if let Some(needed) = needed.filter(|needed| *needed > cluster) {
             return Err(ProposeError::NeedsVersion { needed, cluster });
         }

@@ -115,7 +115,8 @@ mod tests {
     #[test]
     fn a_member_that_always_lags_is_compared() {
         for (theirs, is_doubted) in [(10, false), (11, true)] {
-            let (checksums, mut waiting) = (Checksums::new(mark(1, 10)), None);
+            let checksums = Checksums::new(mark(1, 10));
+            let mut waiting = None;
             for index in 2..6 {
                 checksums.add(mark(index, 10));
                 checksums.compare(mark(index + 3, theirs), &mut waiting);

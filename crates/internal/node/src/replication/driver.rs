@@ -120,7 +120,8 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
 
 /// Returns the options of the replica, derived from the state of the store.
 fn options(local: &Local) -> Options {
-    let (view, settings) = (local.view(), &local.settings);
+    let view = local.view();
+    let settings = &local.settings;
     let applied = view.applied();
     // A joining member knows the others but doesn't take part before it has received its first snapshot.
     let takes_part = applied != LogPosition::default();
@@ -321,10 +322,12 @@ impl Driver {
             }
             self.feed.reads.gather();
             // Messages of other members share the same sync, without waiting for the end of the proposals.
-            let (mut count, mut bytes) = (0, 0);
+            let mut count = 0;
+            let mut bytes = 0;
             while count < MAX_EVENTS && bytes < MAX_EVENT_BYTES {
                 let Ok(event) = self.events.try_recv() else { break };
-                (count, bytes) = (count + 1, bytes + event.bytes());
+                count = count + 1;
+                bytes = bytes + event.bytes();
                 self.take(event)?;
             }
             self.advance()?;
@@ -479,7 +482,8 @@ impl Driver {
 
     /// Proposes the queued proposals that fit into a group.
     fn propose_group(&mut self, first: Proposal) {
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
+        let mut count = 0;
         let mut next = Some(first);
         while let Some(proposal) = next {
             // Skips proposals without a waiting caller, since they must not be applied over newer writes.

@@ -45,7 +45,8 @@ impl Barrier {
         }
         let passed = timeout(self.time_limit, self.pass_eventually()).await.map_err(|_| EtcdError::Timeout).flatten();
         if let Err(error) = passed {
-            let (slow, failed) = (&self.metrics.server.slow_read_indexes, &self.metrics.server.read_indexes_failed);
+            let slow = &self.metrics.server.slow_read_indexes;
+            let failed = &self.metrics.server.read_indexes_failed;
             if error == EtcdError::Timeout {
                 slow.inc()
             } else {
@@ -175,7 +176,8 @@ impl<R> Rounds<R> {
         if let Some(round) = &mut self.asked {
             round.ticks += 1;
             if round.ticks >= patience {
-                (round.ticks, round.is_lost) = (0, true);
+                round.ticks = 0;
+                round.is_lost = true;
             }
         }
     }

@@ -50,13 +50,15 @@ impl Parameters {
             return Err(SettingsError::Syntax("write `/` in a password as %2F, and `@` in a database's name as %40"));
         }
         let (addresses, database) = location.split_once('/').unwrap_or((location, ""));
-        let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+        let mut hosts = Vec::new();
+        let mut ports = Vec::new();
         for address in addresses.split(',') {
             let (host, port) = split_address(address)?;
             hosts.push(host);
             ports.push(port);
         }
-        let (hosts, ports) = (hosts.join(","), ports.join(","));
+        let hosts = hosts.join(",");
+        let ports = ports.join(",");
         let parts = [("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)];
         for (keyword, value) in parts {
             if !value.is_empty() {
@@ -115,7 +117,8 @@ fn decode(text: &str) -> Result<String, SettingsError> {
 
 /// Returns the text before the first separator that no backslash escapes, and if there is one, the text after it.
 fn unescape_until(text: &str, is_separator: fn(char) -> bool) -> (String, Option<&str>) {
-    let (mut value, mut chars) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut chars = text.chars();
     while let Some(next) = chars.next() {
         match next {
             '\\' => value.push(chars.next().unwrap_or('\\')),

@@ -130,7 +130,9 @@ mod tests {
             return;
         };
         let mut rng = StdRng::seed_from_u64(22);
-        let (mut end, mut appended, mut cached) = (0, 0, 0);
+        let mut end = 0;
+        let mut appended = 0;
+        let mut cached = 0;
         for round in 0..500 {
             let bytes = vec![round as u8; rng.random_range(1..3 * BLOCK)];
             match rng.random_range(0..10) {

@@ -160,7 +160,8 @@ impl Files {
     pub(super) fn retire_before(&mut self, number: u64, segment_bytes: u64) {
         let retired = self.older.partition_point(|segment| segment.number < number);
         for segment in self.older.drain(..retired) {
-            let (from, to) = (segment.name(), spare_name(segment.number));
+            let from = segment.name();
+            let to = spare_name(segment.number);
             let keep = self.spares.len() < SPARES
                 && segment.bytes / 2 <= segment_bytes
                 && self.spares.iter().all(|spare| spare.name != to);

@@ -122,7 +122,8 @@ impl SegmentHeader {
         let header = file.get(..FIRST_FRAME).ok_or(NoHeader::Bad)?;
         let mut fields = Fields(header);
         let magic = fields.bytes(SEGMENT_MAGIC.len());
-        let (version, crc) = (fields.u32().ok_or(NoHeader::Bad)?, fields.u32());
+        let version = fields.u32().ok_or(NoHeader::Bad)?;
+        let crc = fields.u32();
         if magic != Some(&SEGMENT_MAGIC[..]) || crc != Some(header_crc(header)) || version == 0 {
             return Err(NoHeader::Bad);
         }
@@ -299,7 +300,8 @@ pub(super) fn stamp(frame: &mut Vec<u8>, at: usize, stamp: Stamp, failed_writes:
     frame.resize(stored_bytes(padded, at), 0);
     let mut word = stamp.0 | u64::from(failed_writes << 1) | Stamp::LAST;
     for (piece, moved) in pieces(padded, at).rev() {
-        let (start, end) = (piece.start + moved, piece.end + moved);
+        let start = piece.start + moved;
+        let end = piece.end + moved;
         frame.copy_within(piece, start);
         frame[end..end + STAMP].copy_from_slice(&word.to_le_bytes());
         word &= !Stamp::LAST;
@@ -339,7 +341,10 @@ pub(super) fn unstamped(bytes: &[u8], at: usize, mark: Mark) -> Option<Vec<u8>> 
 pub(super) fn frame(bytes: &[u8], at: usize, mark: Mark) -> Option<Frame> {
     let frame = unstamped(bytes, at, mark)?;
     let mut fields = Fields(frame.get(FRAME_CRC..)?);
-    let (crc, _length, kind, _mark) = (fields.u32()?, fields.u32()?, Kind::of(fields.u32()?)?, fields.u64()?);
+    let crc = fields.u32()?;
+    let _length = fields.u32()?;
+    let kind = Kind::of(fields.u32()?)?;
+    let _mark = fields.u64()?;
     let order =
         Order { sequence: fields.u64()?, epoch: fields.u64()?, synced: fields.u64()?, synced_bytes: fields.u64()? };
     let is_possible = [order.sequence, order.epoch, order.synced].iter().all(|number| *number < NUMBER_END);
@@ -387,7 +392,8 @@ pub(super) fn is_countable(position: &LogPosition) -> bool {
 
 fn entries(bytes: &Bytes) -> Option<Payload> {
     let mut fields = Fields(bytes);
-    let (flags, count) = (fields.u32()?, fields.u32()?);
+    let flags = fields.u32()?;
+    let count = fields.u32()?;
     let hard_state = if flags & WITH_HARD_STATE == 0 { None } else { Some(fields.hard_state()?) };
     let first = fields.u64()?;
     // Don't allocate more than the payload can contain.
@@ -402,7 +408,8 @@ fn entries(bytes: &Bytes) -> Option<Payload> {
             2 => EntryKind::ChangeV2,
             _ => return None,
         };
-        let (context, data) = (fields.u32()?, fields.u32()?);
+        let context = fields.u32()?;
+        let data = fields.u32()?;
         let mut part = |length| Some(bytes.slice_ref(fields.bytes(usize::try_from(length).ok()?)?));
         entries.push(Entry { position, kind, context: part(context)?, data: part(data)? });
     }

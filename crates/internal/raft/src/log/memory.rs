@@ -178,7 +178,8 @@ impl Disk {
         let files = state.files.iter();
         let copied =
             files.map(|(file, content)| (*file, Content { bytes: content.bytes.clone(), ..Content::default() }));
-        let (files, names) = (copied.collect(), state.names.clone());
+        let files = copied.collect();
+        let names = state.names.clone();
         let copy = FileSystem {
             files,
             next_file: state.next_file,

@@ -201,7 +201,8 @@ impl Log {
         log.files.disk.sync().map_err(failed_to("sync", ""))?;
         if !possibly_unsynced.is_empty() {
             // Do this before writing the frame of the new epoch, which must not survive if an earlier one is lost.
-            let (file, name) = (&log.current.file, log.current.name());
+            let file = &log.current.file;
+            let name = log.current.name();
             file.write(&possibly_unsynced, offset).map_err(failed_to("write", &name))?;
             file.sync().map_err(failed_to("sync", &name))?;
             log.synced_bytes = log.current.bytes;

@@ -42,7 +42,8 @@ impl Log {
             bytes > max_bytes && entry.position.index > from
         };
         let cached = self.cache.first().unwrap_or(to);
-        let (mut next, mut part) = (from, Part::default());
+        let mut next = from;
+        let mut part = Part::default();
         while next < to.min(cached) {
             let (place, indexes) = index.find(next)?;
             let (last, _) = index.find(to.min(cached) - 1)?;

@@ -61,7 +61,8 @@ impl Reading {
     /// of the file system.
     pub fn of(disk: Arc<dyn Disk>) -> Result<Option<Reading>, LogError> {
         let Some(mut found) = recovery::find(&*disk, Scope::Files)? else { return Ok(None) };
-        let (torn, history) = (found.state.torn.take(), found.state.history.take());
+        let torn = found.state.torn.take();
+        let history = found.state.history.take();
         let log = Log::of(Files::new(disk, found.older), found.current, found.state, Options::default());
         let spans = history.map_or_else(Vec::new, |history| spans(history, log.hard_state().commit));
         Ok(Some(Reading { log, spans, torn }))

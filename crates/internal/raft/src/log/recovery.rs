@@ -57,7 +57,8 @@ pub(super) enum Scope {
 /// Finds and reads the whole log. Changes nothing.
 pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>, LogError> {
     let noted = Noted::read(disk)?;
-    let (mut candidates, mut has_spare) = (BTreeMap::new(), false);
+    let mut candidates = BTreeMap::new();
+    let mut has_spare = false;
     for (name, kind) in list(disk)? {
         match kind {
             Name::Segment(number) => drop(candidates.insert(number, Candidate::open(disk, name)?)),
@@ -357,7 +358,8 @@ impl Replay {
     /// "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). So the log ends here only if no witness
     /// objects: the length of the file, the stamps, later frames, and the note.
     fn end(&mut self, name: &str, bytes: &[u8], at: usize, header: &SegmentHeader) -> Result<(), LogError> {
-        let (mark, rest) = (header.mark(), bytes.get(at..).unwrap_or_default());
+        let mark = header.mark();
+        let rest = bytes.get(at..).unwrap_or_default();
         let corrupt = |detail| Err(LogError::corrupt(name, at, detail));
         if (bytes.len() as u64) < self.synced_bytes {
             return Err(LogError::corrupt(name, bytes.len(), "the file was cut off here"));

@@ -134,7 +134,8 @@ impl Log {
             note.sync();
             return Ok(true);
         }
-        let (piece, most) = (self.piece(), self.options.segment_bytes);
+        let piece = self.piece();
+        let most = self.options.segment_bytes;
         if self.current.bytes < most && self.current.bytes.saturating_sub(self.end) < piece / 2 {
             self.lengthen((self.current.bytes + piece).min(most))?;
             self.sync_file()?;
@@ -203,7 +204,9 @@ impl Log {
         // Make room before sealing: that may begin a new segment, which changes the mark and the places of the stamps.
         let reserve = if kind == Kind::Entries { RESERVE } else { 0 };
         self.make_room(format::most_stored_bytes(frame.len()) as u64 + reserve)?;
-        let (sequence, epoch, mark) = (self.next, self.epoch, self.current.mark);
+        let sequence = self.next;
+        let epoch = self.epoch;
+        let mark = self.current.mark;
         let order = Order { sequence, epoch, synced: self.synced, synced_bytes: self.synced_bytes };
         let crc = format::seal(frame, kind, order, mark);
         format::stamp(frame, self.end as usize, Stamp::new(mark, sequence, epoch), self.failed_writes);

@@ -39,7 +39,9 @@ impl Replica {
     fn restart_probing(&mut self, id: u64, next: u64) {
         if let Some(progress) = self.node.raft.mut_prs().get_mut(id) {
             progress.become_probe();
-            (progress.matched, progress.committed_index, progress.next_idx) = (0, 0, next);
+            progress.matched = 0;
+            progress.committed_index = 0;
+            progress.next_idx = next;
         }
     }
 

@@ -116,7 +116,8 @@ impl Replica {
         if let Some((_, is_leaving)) = self.leaving.filter(|(known, _)| *known == key) {
             return is_leaving;
         }
-        let (from, last) = (raft.raft_log.applied + 1, raft.pending_conf_index.min(raft.raft_log.last_index()));
+        let from = raft.raft_log.applied + 1;
+        let last = raft.pending_conf_index.min(raft.raft_log.last_index());
         let pending = match from <= last {
             true => raft.raft_log.slice(from, last + 1, None, GetEntriesContext::empty(false)).unwrap_or_default(),
             false => Vec::new(),

@@ -36,7 +36,8 @@ impl Replica {
         // A leader may send messages before its entries are on disk, but not before its term is. A sole voter has
         // elected itself in this `Ready`. If its term was lost, it could lead again in the same term with different
         // entries.
-        let (is_kept, messages) = (self.is_term_saved(), ready.take_messages());
+        let is_kept = self.is_term_saved();
+        let messages = ready.take_messages();
         let (now, once_kept) = if is_kept { (messages, Vec::new()) } else { (Vec::new(), messages) };
         if self.status.role == Role::Leader {
             failpoints::BEFORE_LEADER_SEND.hit();

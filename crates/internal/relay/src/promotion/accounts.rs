@@ -45,7 +45,8 @@ pub(super) async fn version(source: &Client) -> raw::Result<Version> {
         source.call(AuthRoleListRequest {}),
         source.call(AuthStatusRequest {})
     );
-    let (users, roles) = (users?.users, roles?.roles);
+    let users = users?.users;
+    let roles = roles?.roles;
     match status {
         _ if users.is_empty() && roles.is_empty() => return Ok(Version::Empty),
         Ok(status) => return Ok(Version::Revision { revision: status.auth_revision, is_enabled: status.enabled }),

@@ -105,7 +105,8 @@ impl<'a> Plan<'a> {
         if ttl_seconds < 1 {
             return Err(PromoteError::LeaseTtl);
         }
-        let (relay, path) = (requests.relay(), directory.join(BACKUP));
+        let relay = requests.relay();
+        let path = directory.join(BACKUP);
         // This member alone may be cut off. A forced promotion fences nothing, so both clusters would accept writes.
         let others = relay.promotion().ask_other_members().await;
         if let Some((member, _)) = others.into_iter().find(|(_, answer)| answer.reaches) {
@@ -116,7 +117,8 @@ impl<'a> Plan<'a> {
             None if requests.permissions.is_open() => TableRows::default(),
             None => return Err(PromoteError::BackupNeeded(path)),
         };
-        let (view, lag) = (relay.node().view(), relay.lag());
+        let view = relay.node().view();
+        let lag = relay.lag();
         let mut unknown: HashSet<i64> = view.attachments().iter().map(|(_, id)| id.get()).collect();
         // Leases without keys may have ended since the backup, and the others may have been renewed.
         leases.retain(|lease| unknown.remove(&lease.id));
@@ -177,7 +179,8 @@ impl<'a> Plan<'a> {
 
     /// Promotes the relay. If the future is dropped, writes wait for [`fence::undo_abandoned`].
     pub(super) async fn execute(mut self) -> Result<PromoteResponse, PromoteError> {
-        let (node, start) = (self.relay.node(), Instant::now());
+        let node = self.relay.node();
+        let start = Instant::now();
         if self.source.is_some() {
             // The id 0 would make the promotion a forced one.
             self.takeover.fence_id = (node.local.environment.random)().max(1);
@@ -223,7 +226,8 @@ impl<'a> Plan<'a> {
         // Only now are the revision and the set of leases final. Ask the member that has raised the alarm: etcd lists
         // leases from its local state, and another member may not have applied the last grant yet.
         let (last, leases) = tokio::join!(checks::catch_up(self.relay, source), leases::read(source, &known));
-        let (last, leases) = (last?, leases?);
+        let last = last?;
+        let leases = leases?;
         // Check after reading. If the alarm was disarmed meanwhile, what was read isn't final. The check of the plan
         // can't replace this one, since two relays can both pass it before either raises its alarm. Users and roles can
         // change despite the alarm, so they are compared as late as possible.
@@ -236,7 +240,8 @@ impl<'a> Plan<'a> {
         if extended > 0 {
             self.warnings.push(format!("{extended} leases start again with their full TTL, to keep the pause short"));
         }
-        (self.takeover.revision, self.takeover.source_term) = (last.revision, last.raft_term);
+        self.takeover.revision = last.revision;
+        self.takeover.source_term = last.raft_term;
         self.takeover.leases = leases.into_values().collect();
         Ok(())
     }

@@ -19,7 +19,8 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 /// Checks that the local store could accept writes.
 pub(super) fn local(relay: &Relay) -> Result<(), PromoteError> {
     let view = relay.node().view();
-    let (used, quota) = (view.used_bytes(), relay.node().writes.quota_bytes());
+    let used = view.used_bytes();
+    let quota = relay.node().writes.quota_bytes();
     if !relay.source().prefix().is_empty() {
         Err(PromoteError::Prefix)
     } else if view.compacted().is_none() {

@@ -21,7 +21,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Raises the alarm. Afterwards, the connected member has applied the last change of keys and leases.
 pub(super) async fn raise(source: &Client, id: u64) -> Result<(), PromoteError> {
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Corrupt.into();
     source.call(AlarmRequest { action, member_id: id, alarm }).await?;
     Ok(())
 }
@@ -40,7 +41,8 @@ pub(super) async fn check(source: &Client, own: Option<u64>) -> Result<(), Promo
 
 /// Aborts an attempt and disarms its alarm, unless the cluster was promoted. Any member may call this at any time.
 pub(super) async fn undo(relay: &Relay, id: u64) -> Result<(), PromoteError> {
-    let (node, source) = (relay.node(), relay.source().client());
+    let node = relay.node();
+    let source = relay.source().client();
     // The source may accept writes again only when the attempt can no longer be completed.
     if node.promotion.advance(Step::Abort(id)).await?.phase() == Phase::Promoted {
         return Ok(());

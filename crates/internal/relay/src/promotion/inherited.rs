@@ -57,7 +57,8 @@ impl Relay {
 /// Releases each inherited lease when it has expired at the source. Returns when none is left.
 pub(crate) fn release(relay: &Relay) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let (node, start) = (relay.node(), Instant::now());
+        let node = relay.node();
+        let start = Instant::now();
         let mut queue: BinaryHeap<_> = node.view().leases().inherited().map(|id| Reverse((start, id.get()))).collect();
         let is_inherited = |id: &i64| LeaseId::new(*id).is_some_and(|id| node.view().leases().is_inherited(id));
         let mut warned_at: Option<Instant> = None;

@@ -99,7 +99,8 @@ impl Requests {
         let is_snapshot = method.is_some_and(|method| method.name == "Snapshot");
         let snapshot_share = is_snapshot.then(|| self.snapshots.one_of(MAX_SNAPSHOTS, client, revoked.clone()));
         let held = Held { _shares: [stream_share, snapshot_share], _end_requests: end_requests };
-        let (mut frames, mut unread_bytes) = (frames(body, held), STREAM_WINDOW_BYTES as usize);
+        let mut frames = frames(body, held);
+        let mut unread_bytes = STREAM_WINDOW_BYTES as usize;
         if !is_stream {
             let (start, end) = receive_start(&mut frames).await;
             unread_bytes = unread_bytes.min(Prefix::read(&start).map_or(0, Prefix::framed_length));

@@ -25,7 +25,7 @@ use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{AuthUserListRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest};
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::transport::Channel;
@@ -262,7 +262,8 @@ impl Permissions {
 
     /// Periodically checks whether authentication was enabled, or permissions were changed. Never returns.
     async fn monitor(&self) {
-        let (mut auth_revision, mut refused_at) = (None, None::<Instant>);
+        let mut auth_revision = None;
+        let mut refused_at = None::<Instant>;
         // The first check makes all streams ask again, so it runs at once, before there are any.
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -298,9 +299,9 @@ impl Permissions {
     pub(super) async fn refused(
         &self,
         caller: &Credentials,
-        ranges: &[KeyRange],
-    ) -> Option<Vec<(KeyRange, EtcdError)>> {
-        let mut ranges: Vec<WireRange> = ranges.iter().map(KeyRange::to_wire).collect();
+        ranges: &[KeyInterval],
+    ) -> Option<Vec<(KeyInterval, EtcdError)>> {
+        let mut ranges: Vec<WireRange> = ranges.iter().map(KeyInterval::to_wire).collect();
         ranges.sort_unstable();
         ranges.dedup();
         let (mut questions, mut refused): (Vec<_>, _) = (ranges.chunks(MAX_RANGES).collect(), Vec::new());
@@ -314,7 +315,7 @@ impl Permissions {
                 // The refusal doesn't name the range.
                 Some(EtcdError::PermissionDenied) if asked.len() > 1 => questions.extend(asked.chunks(asked.len() / 2)),
                 Some(reason @ (EtcdError::PermissionDenied | EtcdError::UserEmpty)) => {
-                    refused.extend(asked.iter().cloned().map(|(key, end)| (KeyRange::from_wire(key, end), reason)));
+                    refused.extend(asked.iter().cloned().map(|(key, end)| (KeyInterval::from_wire(key, end), reason)));
                 }
                 _ => return None,
             }
@@ -325,7 +326,8 @@ impl Permissions {
     /// Returns the newest revision of a source without authentication, from a call that begins after this one. Cancel
     /// safe.
     async fn newest_revision(&self) -> Result<Newest, Status> {
-        let (begun, mut latest) = (self.asked.load(Ordering::SeqCst), self.latest.subscribe());
+        let begun = self.asked.load(Ordering::SeqCst);
+        let mut latest = self.latest.subscribe();
         self.wanted.notify_one();
         // The sender lives as long as `self`.
         let _ = latest.wait_for(|(number, _)| *number > begun).await;
@@ -337,7 +339,8 @@ impl Permissions {
     async fn make_shared_calls(&self) {
         loop {
             self.wanted.notified().await;
-            let (number, asked_at) = (self.asked.fetch_add(1, Ordering::SeqCst) + 1, Instant::now());
+            let number = self.asked.fetch_add(1, Ordering::SeqCst) + 1;
+            let asked_at = Instant::now();
             let any_key = (self.source.first_key(), Bytes::new());
             let newest = self.ask(&Credentials::default(), &[any_key]).await;
             self.known.send_modify(|known| match &newest {

@@ -12,7 +12,7 @@ use stentor_mvcc::txn;
 use stentor_node::Consistency;
 use stentor_proto::etcdserverpb::request_op;
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -106,7 +106,7 @@ impl Requests {
     /// Returns whether the copy has the keys and the history for a read, and one question covers its permissions.
     fn is_in_copy(&self, read: &Read) -> bool {
         let is_copied =
-            |(key, end): &WireRange| self.relay.source().is_copied(&KeyRange::from_wire(key.clone(), end.clone()));
+            |(key, end): &WireRange| self.relay.source().is_copied(&KeyInterval::from_wire(key.clone(), end.clone()));
         read.ranges.len() <= MAX_RANGES
             && read.ranges.iter().all(is_copied)
             && read.revisions.iter().all(|revision| *revision >= self.relay.floor())

@@ -129,7 +129,8 @@ impl Incoming {
 impl Requests {
     /// Serves a stream. With [`Purpose::Lease`], its requests are renewals.
     pub(super) fn stream(&self, purpose: Purpose, request: Request<Body>, next: Next) -> Response<Body> {
-        let (layer, (parts, body)) = (self.clone(), request.into_parts());
+        let layer = self.clone();
+        let (parts, body) = request.into_parts();
         let responses = stream! {
             let is_renewals = matches!(purpose, Purpose::Lease);
             let charge = parts.extensions.get().filter(|_| is_renewals).map(MemoryAccount::for_request);

@@ -6,7 +6,7 @@ use stentor_mvcc::{Attachments, LeaseId, work};
 use stentor_proto::etcdserverpb::request_op;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_proto::{EtcdError, KeyRange, RangeEnd};
+use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
 use super::permissions::{End, Permissions};
 
@@ -39,7 +39,7 @@ pub enum Request<'a> {
     /// Runs a transaction.
     Txn(&'a TxnRequest),
     /// Watches a range.
-    Watch(&'a KeyRange),
+    Watch(&'a KeyInterval),
     /// Shows the keys that are attached to a lease.
     ShowLease(i64),
     /// Renews or revokes a lease.
@@ -146,7 +146,8 @@ impl<'a> Check<'a> {
     /// Checks the keys of a lease. There may be very many, so it skips all that the permission for one of them covers.
     fn lease(&mut self, access: Access, lease: i64) -> Result<(), EtcdError> {
         let Some(lease) = LeaseId::new(lease).filter(|lease| !self.scattered.contains(lease)) else { return Ok(()) };
-        let (permissions, attachments) = (self.permissions, self.attachments);
+        let permissions = self.permissions;
+        let attachments = self.attachments;
         let mut next = attachments.keys_of(lease).next();
         while let Some(key) = next {
             work::add(work::LOOKUP);

@@ -23,7 +23,7 @@ use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::{Attachments, Error};
 use stentor_proto::authpb::{self, Permission};
 use stentor_proto::storagepb::{AuthRecord, Takeover, UserRecord};
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyInterval};
 
 pub use self::access::{Access, Request};
 pub use self::caller::{Caller, UserIdentity};
@@ -264,7 +264,8 @@ impl Auth {
     }
 
     fn state_record(&self) -> Vec<u8> {
-        let (enabled, enabled_at_revision) = (self.is_enabled, self.enabled_at);
+        let enabled = self.is_enabled;
+        let enabled_at_revision = self.enabled_at;
         AuthRecord { enabled, revision: self.revision, enabled_at_revision }.encode_to_vec()
     }
 }
@@ -305,6 +306,6 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Auth, Error> {
 }
 
 /// Returns the keys that a permission applies to.
-fn range_of(permission: &Permission) -> KeyRange {
-    KeyRange::from_wire(permission.key.clone(), permission.range_end.clone())
+fn range_of(permission: &Permission) -> KeyInterval {
+    KeyInterval::from_wire(permission.key.clone(), permission.range_end.clone())
 }

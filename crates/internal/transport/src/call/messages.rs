@@ -107,14 +107,16 @@ impl Messages {
 
     /// Takes the plain messages at the start of `rest` that need no copy.
     fn batch(&mut self) -> Option<Complete> {
-        let (mut end, mut count) = (0, 0);
+        let mut end = 0;
+        let mut count = 0;
         while self.partial.is_empty()
             && let Some(rest @ [0, ..]) = self.rest.get(end..)
             && let Some(length) = framing::first_length(rest)
             && length - PREFIX_BYTES <= self.limit
             && (count == 0 || end + length <= BATCH_BYTES)
         {
-            (end, count) = (end + length, count + 1);
+            end = end + length;
+            count = count + 1;
         }
         (count > 0).then(|| Complete { bytes: self.rest.split_to(end), count })
     }

@@ -188,7 +188,8 @@ impl ResponseBody {
     }
 
     fn cut(&mut self, (code, message): (Code, &'static str)) -> Frame<Bytes> {
-        (self.body, self.room) = (None, None);
+        self.body = None;
+        self.room = None;
         if let Some(call) = &mut self.call {
             call.code = code;
         }

@@ -62,7 +62,8 @@ fn rewrite_too_large(message: &HeaderValue) -> Option<HeaderValue> {
     let text = message.to_str().ok()?.replace("%20", " ");
     let mut numbers =
         text.strip_prefix(TONIC_TOO_LARGE)?.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
-    let (found, limit) = (numbers.next()?, numbers.next()?);
+    let found = numbers.next()?;
+    let limit = numbers.next()?;
     HeaderValue::try_from(too_large(found, limit)).ok()
 }
 

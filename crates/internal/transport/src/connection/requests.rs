@@ -53,7 +53,8 @@ impl Requests {
     pub(super) fn new(begun: Begun, busy: BusyHandle) -> Requests {
         let wakes = Arc::new(Wakes { due: AtomicU8::new(CONNECTION), task: AtomicWaker::new() });
         let waker = |part| Waker::from(Arc::new(PartWaker { part, wakes: wakes.clone() }));
-        let (of_connection, of_requests) = (waker(CONNECTION), waker(REQUESTS));
+        let of_connection = waker(CONNECTION);
+        let of_requests = waker(REQUESTS);
         Requests { begun, busy, running: FuturesUnordered::new(), wakes, of_connection, of_requests }
     }
 
@@ -180,10 +181,12 @@ mod tests {
 
     /// Simulates a connection that starts the requests it receives, and ends after all of them.
     async fn connection(begun: Begun, mut requests: mpsc::UnboundedReceiver<oneshot::Receiver<()>>) {
-        let (running, ended) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
+        let running = Arc::new(AtomicUsize::new(0));
+        let ended = Arc::new(Notify::new());
         while let Some(request) = requests.recv().await {
             running.fetch_add(1, Ordering::SeqCst);
-            let (running, ended) = (running.clone(), ended.clone());
+            let running = running.clone();
+            let ended = ended.clone();
             begun.execute(async move {
                 request.await.unwrap();
                 running.fetch_sub(1, Ordering::SeqCst);
@@ -199,10 +202,12 @@ mod tests {
     async fn other_tasks_wait_for_one_busy_connection_instead_of_all() {
         const CONNECTIONS: usize = 20;
         const TURNS: usize = 5 * MAX_TURNS;
-        let (queue, total) = (BusyQueue::new(), Arc::new(AtomicUsize::new(0)));
+        let queue = BusyQueue::new();
+        let total = Arc::new(AtomicUsize::new(0));
         let mut tasks = tokio::task::JoinSet::new();
         for _ in 0..CONNECTIONS {
-            let (total, mut turns) = (total.clone(), 0);
+            let total = total.clone();
+            let mut turns = 0;
             let mut connection = poll_fn(move |cx| {
                 total.fetch_add(1, Ordering::SeqCst);
                 turns += 1;

@@ -258,7 +258,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn work_beyond_the_estimate_is_charged() {
-        let (underestimated, exact) = (((1, 1), 1, 1_000), ((1, 2), 10, 10));
+        let underestimated = ((1, 1), 1, 1_000);
+        let exact = ((1, 2), 10, 10);
         let order = turns([underestimated, underestimated, exact, exact, exact]).await;
         assert_eq!(order, [(1, 1), (1, 2), (1, 2), (1, 2), (1, 1)]);
     }

@@ -222,7 +222,8 @@ impl ConnectionLimit {
         let PortLimit { port, most, accepted, table, gauges } = &*self.0;
         let id = ClientId::new(peer, accepted.fetch_add(1, Relaxed) + 1);
         let socket = Mutex::new(Some(Socket { stream, waiting: [Waker::noop().clone(), Waker::noop().clone()] }));
-        let (opened, active) = (Instant::now(), AtomicU64::new(id.connection()));
+        let opened = Instant::now();
+        let active = AtomicU64::new(id.connection());
         let slot = Arc::new(Slot { id, opened, active, has_received: false.into(), state: OnceLock::new(), socket });
 
         let mut table = table.lock();

@@ -49,17 +49,17 @@ impl Metrics {
         s.add(
             &metrics.budget.response_bytes,
             "unsent_answer_bytes",
-            "Bytes of memory used by responses and events until the clients read them, limited by --stentor-max-buffer-bytes",
+            "Bytes of memory used by responses and events until the clients read them, limited by --max-buffer-bytes",
         );
         s.add(
             &metrics.budget.request_bytes,
             "unfinished_request_bytes",
-            "Bytes of memory used by requests until they are answered, limited by --stentor-max-buffer-bytes",
+            "Bytes of memory used by requests until they are answered, limited by --max-buffer-bytes",
         );
         s.add(
             &metrics.budget.closed,
             "connections_closed_for_memory",
-            "Number of connections that were closed because they held the most of --stentor-max-buffer-bytes",
+            "Number of connections that were closed because they held the most of --max-buffer-bytes",
         );
         s.add(
             &metrics.certificate_expiry,

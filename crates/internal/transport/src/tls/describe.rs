@@ -57,7 +57,8 @@ pub(super) fn certificate(error: &CertificateError) -> String {
 
 /// Turns `BadCertificate { .. }` into `bad certificate`.
 fn words(text: &str) -> String {
-    let (mut words, mut after_lowercase) = (String::new(), false);
+    let mut words = String::new();
+    let mut after_lowercase = false;
     for letter in text.chars().take_while(|letter| !['{', '('].contains(letter)) {
         if after_lowercase && letter.is_ascii_uppercase() {
             words.push(' ');

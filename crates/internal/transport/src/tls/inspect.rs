@@ -44,7 +44,8 @@ pub fn check_files(config: &TlsConfig, warnings: &mut Vec<String>) -> Result<(),
         let file = File::read(&pair.certificate)?;
         let chain = file.certificates()?;
         let Ok(parsed) = rules::parse(&chain[0]) else { continue };
-        let (from, until) = (parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp());
+        let from = parsed.validity().not_before.timestamp();
+        let until = parsed.validity().not_after.timestamp();
         let date = |seconds| Timestamp::from_second(seconds).map(|time| time.to_string()).unwrap_or_default();
         if now < from {
             return Err(file.unusable(format!("it is not valid before {}", date(from))));

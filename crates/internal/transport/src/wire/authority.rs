@@ -133,16 +133,24 @@ mod huffman {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
         let mut text = Vec::with_capacity(bytes.len() * 8 / 5);
         // The code read so far, its length, the first code of that length, and the index of its character.
-        let (mut code, mut length, mut first, mut place) = (0, 0, 0, 0);
+        let mut code = 0;
+        let mut length = 0;
+        let mut first = 0;
+        let mut place = 0;
         for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| usize::from(byte >> shift & 1))) {
-            (code, first) = (code << 1 | bit, first << 1);
+            code = code << 1 | bit;
+            first = first << 1;
             let codes = *CODES.get(length)?;
             length += 1;
             if code < first + codes {
                 text.push(*CHARACTERS.get(place + code - first)?);
-                (code, length, first, place) = (0, 0, 0, 0);
+                code = 0;
+                length = 0;
+                first = 0;
+                place = 0;
             } else {
-                (first, place) = (first + codes, place + codes);
+                first = first + codes;
+                place = place + codes;
             }
         }
         // The rest is padding.
@@ -156,7 +164,8 @@ mod huffman {
         // Combines characters with codes of 8 bits, at most one of 6 or 7 bits, and then characters with codes of 5
         // bits.
         let Some(more_than_five) = (bytes.len() * 8).checked_sub(length * 5) else { return };
-        let (eights, rest) = (more_than_five / 3, more_than_five % 3);
+        let eights = more_than_five / 3;
+        let rest = more_than_five % 3;
         if eights + usize::from(rest > 0) > length {
             return;
         }
@@ -181,14 +190,17 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn huffman_encode(text: &[u8]) -> Vec<u8> {
-        let (mut bits, mut first, mut place) = (Vec::new(), 0, 0);
+        let mut bits = Vec::new();
+        let mut first = 0;
+        let mut place = 0;
         let mut codes = std::collections::HashMap::new();
         for (length, count) in CODES.iter().enumerate() {
             first <<= 1;
             for at in 0..*count {
                 codes.insert(CHARACTERS[place + at], (first + at, length + 1));
             }
-            (first, place) = (first + count, place + count);
+            first = first + count;
+            place = place + count;
         }
         for character in text {
             let (code, length) = codes[character];

@@ -41,7 +41,8 @@ pub fn first_bad_record(log: &[u8]) -> Option<Range<usize>> {
 
 /// Returns the length of the complete writes in `part`, which begins with a record at `offset` of its log.
 pub fn complete_len(part: &[u8], offset: u64) -> usize {
-    let (mut start, mut complete) = (0, 0);
+    let mut start = 0;
+    let mut complete = 0;
     loop {
         let room = BLOCK - ((offset + start as u64) % BLOCK as u64) as usize;
         if room < HEADER {

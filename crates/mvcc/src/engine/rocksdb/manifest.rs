@@ -38,7 +38,8 @@ impl Note {
     fn decode(bytes: &[u8]) -> Option<Note> {
         let (number, rest) = bytes.split_first_chunk()?;
         let (len, rest) = rest.split_first_chunk()?;
-        let (number, len) = (u64::from_be_bytes(*number), u64::from_be_bytes(*len));
+        let number = u64::from_be_bytes(*number);
+        let len = u64::from_be_bytes(*len);
         let note = Note { number, len, crc: u32::from_be_bytes(*rest.first_chunk()?) };
         bytes.starts_with(&note.encode()).then_some(note)
     }

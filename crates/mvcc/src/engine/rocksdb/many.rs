@@ -261,11 +261,13 @@ impl<'a> Many<'a> {
         let position = |iterator: &DBRawIterator<'_>| Some(Wanted::new(iterator.key()?.try_into().ok()?, 0));
         let mut at = position(iterator);
         for &wanted in chunk.iter().filter(|wanted| self.is_wanted(**wanted)) {
-            let (key, mut steps) = (wanted.key(), 0);
+            let key = wanted.key();
+            let mut steps = 0;
             let target = Wanted::new(&key, 0);
             while at.is_some_and(|at| at < target && steps + at.distance(target).min(NEAR) <= STEPS) {
                 iterator.next();
-                (at, steps) = (position(iterator), steps + 1);
+                at = position(iterator);
+                steps = steps + 1;
             }
             if at.is_none_or(|at| at < target) {
                 // Seeking would clear the error of a step.

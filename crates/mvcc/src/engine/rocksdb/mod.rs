@@ -285,7 +285,8 @@ impl RocksDbEngine {
     }
 
     fn encode(&self, batch: &Batch) -> Result<WriteBatch, EngineError> {
-        let (history, meta) = (self.family(Family::History)?, self.family(Family::Meta)?);
+        let history = self.family(Family::History)?;
+        let meta = self.family(Family::Meta)?;
         let handle = |family| match family {
             Family::History => history,
             Family::Meta => meta,
@@ -404,11 +405,13 @@ mod tests {
 
     #[test]
     fn lookups_skip_tables_of_other_deletions() {
-        let (directory, options) = (tempfile::tempdir().unwrap(), Options::replayed());
+        let directory = tempfile::tempdir().unwrap();
+        let options = Options::replayed();
         let mut database = options.database();
         database.enable_statistics();
         let engine = RocksDbEngine::open_with(directory.path(), &options, database.clone(), IfMissing::Create).unwrap();
-        let (mut puts, mut deletions) = (Batch::default(), Batch::default());
+        let mut puts = Batch::default();
+        let mut deletions = Batch::default();
         ["a", "b", "c"].iter().for_each(|key| puts.put(Family::History, key, "value"));
         ["a", "c"].iter().for_each(|key| deletions.delete(Family::History, key));
         engine.write(puts, Durability::Synced).unwrap();
@@ -450,7 +453,8 @@ mod tests {
                     engine.write(batch, Durability::Synced).unwrap();
                 });
                 for thread in 1..9 {
-                    let (start, write) = (&start, &write);
+                    let start = &start;
+                    let write = &write;
                     scope.spawn(move || {
                         start.wait();
                         write(thread, round);

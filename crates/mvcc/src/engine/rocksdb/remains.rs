@@ -44,7 +44,8 @@ impl Remains {
             fs::create_dir(scratch)?;
             for file in fs::read_dir(path)? {
                 let file = file?;
-                let (table, link) = (file.path(), scratch.join(file.file_name()));
+                let table = file.path();
+                let link = scratch.join(file.file_name());
                 let is_own = match &listed {
                     Some(listed) => live.iter().any(|live| is_table(listed, live, &table)),
                     None => table.extension().is_some_and(|extension| extension == "sst"),

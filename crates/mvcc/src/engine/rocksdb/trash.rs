@@ -47,7 +47,8 @@ impl Trash {
         // Half are for inputs, and the others wait for the thread.
         let capacity = descriptors.saturating_sub(1) / 2;
         let (sender, deleted) = mpsc::sync_channel::<File>(capacity);
-        let (directory, inputs) = (directory.to_owned(), Mutex::default());
+        let directory = directory.to_owned();
+        let inputs = Mutex::default();
         let intake = Intake(Arc::new(OpenFiles { directory, capacity, inputs, deleted: Mutex::new(Some(sender)) }));
         let files = Arc::clone(&intake.0);
         let thread = thread::Builder::new().name("trash".to_owned()).spawn(move || {
@@ -162,7 +163,8 @@ mod tests {
     /// Also fails if a new version of RocksDB words its messages differently.
     #[test]
     fn merged_tables_are_truncated_unless_they_have_another_name() {
-        let (directory, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let directory = tempfile::tempdir().unwrap();
+        let backup = tempfile::tempdir().unwrap();
         let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
         let mut value = vec![0; LARGE];
         File::open("/dev/urandom").unwrap().read_exact(&mut value).unwrap();

@@ -1,6 +1,6 @@
 //! Costs of reads in visited nodes, and of keys in bytes.
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::super::reached::{Point, times};
 use super::super::{Builder, Found, KeyIndex};
@@ -36,12 +36,12 @@ fn entered<T>(run: impl FnOnce() -> T) -> (T, u64) {
 #[test]
 fn counts_visit_only_the_ends_of_their_range() {
     let index = filled();
-    let range = KeyRange::interval(key(100), key(KEYS - 100));
+    let range = KeyInterval::interval(key(100), key(KEYS - 100));
     let (count, nodes) = entered(|| index.count(&range, Revision::MAX));
     assert_eq!(count, KEYS as u64 - 200);
     assert!(nodes <= 2 * DEPTH, "{nodes}");
     // The newest 100 keys are spread over all leaves, but are in the log.
-    let (count, nodes) = entered(|| index.count(&KeyRange::all(), rev(KEYS + 1 - 100)));
+    let (count, nodes) = entered(|| index.count(&KeyInterval::all(), rev(KEYS + 1 - 100)));
     assert_eq!(count, KEYS as u64 - 100);
     assert!(nodes <= 2 * DEPTH, "{nodes}");
 }
@@ -51,7 +51,7 @@ fn searches_for_changes_visit_only_changed_subtrees() {
     let mut index = filled();
     index.delete(&key(500), id(KEYS + 2, 0)).unwrap();
     index.put(&key(70_000), id(KEYS + 3, 0));
-    let search = |from, limit| entered(|| index.changes_since(&KeyRange::all(), rev(from), limit));
+    let search = |from, limit| entered(|| index.changes_since(&KeyInterval::all(), rev(from), limit));
     let (found, nodes) = search(KEYS + 2, 2);
     assert_eq!(found, Some(vec![id(KEYS + 2, 0), id(KEYS + 3, 0)]));
     assert!(nodes <= 2 * DEPTH, "{nodes}");
@@ -68,7 +68,7 @@ fn pages_skip_deleted_subtrees() {
     for n in dead_from..dead_to {
         index.delete(&key(n), id(before + n, 0)).unwrap();
     }
-    let page = |range: &KeyRange, at: Revision, reverse: bool| {
+    let page = |range: &KeyInterval, at: Revision, reverse: bool| {
         entered(|| {
             let keys = |(key, _): (&[u8], Found)| key.to_vec();
             let view = &index;
@@ -81,19 +81,19 @@ fn pages_skip_deleted_subtrees() {
     };
     let keys = |from: i64| (from..from + 10).map(key).collect::<Vec<_>>();
 
-    let (found, nodes) = page(&KeyRange::from_key(key(dead_from)), Revision::MAX, false);
+    let (found, nodes) = page(&KeyInterval::from_key(key(dead_from)), Revision::MAX, false);
     assert_eq!(found, keys(dead_to));
     assert!(nodes <= 2 * DEPTH, "{nodes}");
-    let (mut found, nodes) = page(&KeyRange::interval(key(0), key(dead_to)), Revision::MAX, true);
+    let (mut found, nodes) = page(&KeyInterval::interval(key(0), key(dead_to)), Revision::MAX, true);
     found.reverse();
     assert_eq!(found, keys(dead_from - 10));
     assert!(nodes <= 2 * DEPTH, "{nodes}");
     // This also holds for an old revision at which all of these were deleted.
-    let (found, nodes) = page(&KeyRange::from_key(key(dead_from)), rev(before + dead_to - 1), false);
+    let (found, nodes) = page(&KeyInterval::from_key(key(dead_from)), rev(before + dead_to - 1), false);
     assert_eq!(found, keys(dead_to));
     assert!(nodes <= 2 * DEPTH, "{nodes}");
     // A read before the deletions skips nothing.
-    let (found, _) = page(&KeyRange::from_key(key(dead_from)), rev(before), false);
+    let (found, _) = page(&KeyInterval::from_key(key(dead_from)), rev(before), false);
     assert_eq!(found, keys(dead_from));
 }
 
@@ -106,7 +106,7 @@ fn pages_at_old_revisions_skip_later_keys() {
         index.put(&key(n), id(n + 4, 0));
     }
     let (found, nodes) =
-        entered(|| index.range(&KeyRange::all(), rev(3)).map(|(key, _)| key.to_vec()).collect::<Vec<_>>());
+        entered(|| index.range(&KeyInterval::all(), rev(3)).map(|(key, _)| key.to_vec()).collect::<Vec<_>>());
     assert_eq!(found, [b"a", b"z"]);
     assert!(nodes <= 3 * DEPTH, "{nodes}");
 }

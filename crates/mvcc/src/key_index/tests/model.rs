@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::super::{Generation, KeyChange, Newest, Placed};
 use crate::ChangeId;
@@ -62,7 +62,7 @@ impl Model {
     }
 
     /// Returns the existing keys with their changes, and the generation if the change is the key's newest.
-    pub(super) fn range(&self, range: &KeyRange, at: Revision) -> Vec<(Vec<u8>, ChangeId, Option<Generation>)> {
+    pub(super) fn range(&self, range: &KeyInterval, at: Revision) -> Vec<(Vec<u8>, ChangeId, Option<Generation>)> {
         let keys = self.keys.iter().filter(|(key, _)| range.contains(key));
         keys.filter_map(|(key, changes)| {
             let change = self.change_at(key, at)?;

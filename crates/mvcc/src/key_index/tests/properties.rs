@@ -4,7 +4,7 @@ use std::thread;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::super::node::Shape;
 use super::super::reached::{Point, times};
@@ -31,7 +31,7 @@ fn views_are_unaffected_by_writes() {
             }
             let (view, live) = (index.view(), index.live_keys());
             scope.spawn(move || {
-                let all = KeyRange::all();
+                let all = KeyInterval::all();
                 assert_eq!(view.range(&all, rev(revision)).count() as u64, live);
                 assert_eq!(view.count(&all, rev(revision)), live);
                 assert_eq!(view.summary.newest, rev(revision));
@@ -79,7 +79,7 @@ fn nodes_stay_filled_while_keys_change() {
         if rng.random_bool(if revision / 1_000 % 2 == 0 { 0.85 } else { 0.35 }) {
             index.put(key.as_bytes(), id(revision, 0));
         } else {
-            let live = index.range(&KeyRange::from_key(key), Revision::MAX);
+            let live = index.range(&KeyInterval::from_key(key), Revision::MAX);
             let next: Vec<_> = live.take(2).map(|(key, _)| key.to_vec()).collect();
             for key in next {
                 index.delete(&key, id(revision, 0)).unwrap();
@@ -126,7 +126,7 @@ fn splits_can_merge_parent_nodes() {
         check(&index, &shape);
     }
     assert_eq!(times(Point::InnerMerge), merges + 1);
-    assert_eq!(index.count(&KeyRange::all(), Revision::MAX), 4 + 17 + 3 + 3 * 14);
+    assert_eq!(index.count(&KeyInterval::all(), Revision::MAX), 4 + 17 + 3 + 3 * 14);
 }
 
 #[test]
@@ -138,9 +138,9 @@ fn long_keys_keep_the_tree_valid() {
         index.put(&[n], id(i64::from(n) * 2 + 3, 0));
         check(&index, &Shape::DEFAULT);
     }
-    assert_eq!(index.count(&KeyRange::prefix("x"), Revision::MAX), 40);
+    assert_eq!(index.count(&KeyInterval::prefix("x"), Revision::MAX), 40);
     assert_eq!(
-        index.range_in(Direction::Descending, &KeyRange::prefix("x"), Revision::MAX).next().unwrap().0,
+        index.range_in(Direction::Descending, &KeyInterval::prefix("x"), Revision::MAX).next().unwrap().0,
         long(39)
     );
     for n in 0..40 {
@@ -175,7 +175,7 @@ fn the_builder_refuses_invalid_keys() {
     let index = builder.finish();
     assert_eq!((index.keys(), index.live_keys(), index.summary.newest), (2, 1, rev(4)));
     // The log starts when the index is built. Older revisions are scanned.
-    assert_eq!(index.count(&KeyRange::all(), rev(2)), 2);
+    assert_eq!(index.count(&KeyInterval::all(), rev(2)), 2);
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn the_empty_key_is_listed_but_in_no_range() {
     index.put(b"", id(2, 0));
     index.put(b"\0", id(3, 0));
     assert_eq!(index.entries().count(), 2);
-    assert_eq!(index.count(&KeyRange::all(), Revision::MAX), 1);
-    assert_eq!(index.count(&KeyRange::key(""), Revision::MAX), 1);
+    assert_eq!(index.count(&KeyInterval::all(), Revision::MAX), 1);
+    assert_eq!(index.count(&KeyInterval::key(""), Revision::MAX), 1);
     assert!(index.get(b"", Revision::MAX).is_some());
 }

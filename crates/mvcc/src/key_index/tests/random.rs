@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use stentor_harness::settings;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 
 use super::super::log::LogLimits;
 use super::super::node::Shape;
@@ -275,7 +275,7 @@ impl Case {
         assert_eq!(view.entries_in(&range).count(), with_tombstones, "{}", context());
 
         let key = self.pool.choose(&mut self.rng).unwrap();
-        let expected = self.model.range(&KeyRange::key(key.clone()), at).pop();
+        let expected = self.model.range(&KeyInterval::key(key.clone()), at).pop();
         let got = view.get(key, at).map(|f| (key.clone(), f.change, f.newest));
         assert_eq!(got, expected, "seed {} key {key:?} at {at}", self.seed);
         let expected = self.model.change_at(key, at);
@@ -285,7 +285,7 @@ impl Case {
         assert_eq!((view.keys(), view.live_keys()), (self.model.keys.len() as u64, live as u64));
     }
 
-    fn any_range(&mut self) -> KeyRange {
+    fn any_range(&mut self) -> KeyInterval {
         let mut any = || {
             if self.rng.random_bool(0.8) {
                 self.pool.choose(&mut self.rng).unwrap().clone()
@@ -295,13 +295,13 @@ impl Case {
         };
         let (a, b) = (any(), any());
         match self.rng.random_range(0..6) {
-            0 => KeyRange::key(a),
-            1 => KeyRange::from_key(a),
-            2 => KeyRange::all(),
-            3 => KeyRange::prefix(a[..a.len().min(2)].to_vec()),
-            4 => KeyRange::interval(a.clone().min(b.clone()), a.max(b)),
+            0 => KeyInterval::key(a),
+            1 => KeyInterval::from_key(a),
+            2 => KeyInterval::all(),
+            3 => KeyInterval::prefix(a[..a.len().min(2)].to_vec()),
+            4 => KeyInterval::interval(a.clone().min(b.clone()), a.max(b)),
             // Often an empty range.
-            _ => KeyRange::interval(a, b),
+            _ => KeyInterval::interval(a, b),
         }
     }
 }

@@ -9,7 +9,7 @@ use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
 use stentor_mvcc::key_index::{Generation, KeyChange};
 use stentor_mvcc::{ChangeId, LeaseId, Options, Published, Record, Store, View};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use stentor_proto::{EtcdError, KeyRange, Revision};
+use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::harness::{Checked, refusal};
 use crate::application::Leases;
@@ -90,7 +90,7 @@ fn history(view: &View, model: &Model) -> Checked {
     let expected: Vec<_> = model.history(from).cloned().collect();
     events(records.iter(), expected.iter())?;
     for from in [from, from.midpoint(model.revision())] {
-        for range in [KeyRange::all(), KeyRange::prefix("a"), KeyRange::key("b")] {
+        for range in [KeyInterval::all(), KeyInterval::prefix("a"), KeyInterval::key("b")] {
             let mut ids = view.index().changes_since(&range, revision(from), usize::MAX).ok_or("the search gave up")?;
             ids.sort_unstable();
             let found = view.records(&ids, usize::MAX).map_err(|e| e.to_string())?;
@@ -207,7 +207,7 @@ pub(crate) fn same_as_without_checkpoint(view: &View, engine: &dyn Engine) -> Ch
 /// Returns all keys with their changes and generations.
 pub(crate) fn index(view: &View) -> Vec<(Vec<u8>, Vec<KeyChange>, Option<Generation>)> {
     view.index()
-        .entries_in(&stentor_proto::KeyRange::all())
+        .entries_in(&stentor_proto::KeyInterval::all())
         .map(|e| (e.key().to_vec(), e.changes().collect(), e.generation()))
         .collect()
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use stentor_history::{Error, Match, Search, Searched};
 use stentor_proto::authpb::permission::Type;
-use stentor_proto::{EtcdError, KeyRange, RangeEnd, historypb as pb};
+use stentor_proto::{EtcdError, KeyInterval, RangeEnd, historypb as pb};
 use stentor_state::{Caller, View, auth};
 
 use super::{Call, HistoryRequest, ROWS, range, version};
@@ -16,7 +16,7 @@ impl HistoryRequest for pb::SearchRequest {
 
     const SKIPS_FORBIDDEN: bool = true;
 
-    fn keys(&self) -> Option<KeyRange> {
+    fn keys(&self) -> Option<KeyInterval> {
         Some(range(&self.key, &self.range_end))
     }
 
@@ -30,7 +30,7 @@ impl HistoryRequest for pb::SearchRequest {
         let (revision, at) = call.resolve(self.at)?;
         let search = Search { text: &self.text, in_values: self.in_values, match_case: self.match_case };
         let Searched { page, keys } = call.timeline.search(&ranges, revision, search, ROWS.limit(self.limit))?;
-        let rest = page.next.clone().map(KeyRange::from_key);
+        let rest = page.next.clone().map(KeyInterval::from_key);
         let remaining = ranges.iter().filter_map(|range| intersection(range, rest.as_ref()?));
         Ok(pb::SearchResponse {
             header: call.header,
@@ -59,41 +59,42 @@ fn to_wire(found: &Match, text_bytes: usize) -> Result<pb::Match, Error> {
 }
 
 /// Returns the parts of a range that the caller may read, in order and without overlaps.
-fn readable(view: &View, caller: &Caller, range: &KeyRange) -> Vec<KeyRange> {
+fn readable(view: &View, caller: &Caller, range: &KeyInterval) -> Vec<KeyInterval> {
     let Caller::User(identity) = caller else { return Vec::new() };
     let roles = view.auth().user(&identity.name).map(auth::User::roles).unwrap_or_default();
     let mut granted: Vec<_> = roles
         .iter()
         .flat_map(|role| view.auth().permissions_of_role(role).unwrap_or_default())
         .filter(|permission| permission.perm_type() != Type::Write)
-        .map(|permission| KeyRange::from_wire(permission.key, permission.range_end))
+        .map(|permission| KeyInterval::from_wire(permission.key, permission.range_end))
         .collect();
     granted.sort_unstable_by(|a, b| a.start().cmp(b.start()));
-    let (mut parts, mut rest) = (Vec::new(), Some(range.clone()));
+    let mut parts = Vec::new();
+    let mut rest = Some(range.clone());
     for granted in granted {
         let part = rest.as_ref().and_then(|rest| intersection(rest, &granted));
         // The roles only suggest parts. What decides is the same check as for all other reads.
         let Some(part) = part.filter(|part| view.authorize(caller, &auth::Request::Watch(part)).is_ok()) else {
             continue;
         };
-        rest = end_of(&part).and_then(|end| intersection(range, &KeyRange::from_key(end)));
+        rest = end_of(&part).and_then(|end| intersection(range, &KeyInterval::from_key(end)));
         parts.push(part);
     }
     parts
 }
 
 /// Returns the keys that are in both ranges, if there can be any.
-fn intersection(a: &KeyRange, b: &KeyRange) -> Option<KeyRange> {
+fn intersection(a: &KeyInterval, b: &KeyInterval) -> Option<KeyInterval> {
     let start = a.start().max(b.start()).clone();
     let both = match end_of(a).into_iter().chain(end_of(b)).min() {
-        Some(end) => KeyRange::interval(start, end),
-        None => KeyRange::from_key(start),
+        Some(end) => KeyInterval::interval(start, end),
+        None => KeyInterval::from_key(start),
     };
     (!both.is_empty()).then_some(both)
 }
 
 /// Returns the lowest key after a range, if there is one.
-fn end_of(range: &KeyRange) -> Option<Bytes> {
+fn end_of(range: &KeyInterval) -> Option<Bytes> {
     match range.end() {
         RangeEnd::Single => Some([&range.start()[..], &[0]].concat().into()),
         RangeEnd::Before(end) => Some(end.clone()),

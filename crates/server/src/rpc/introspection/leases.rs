@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use stentor_history::PAGE_BYTES;
 use stentor_mvcc::{Error, LeaseId, work};
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::introspectionpb::{Lease, LeasesRequest, LeasesResponse, Queue, QueuesRequest, QueuesResponse};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_state::auth::Request as Access;
@@ -26,7 +26,9 @@ const PAGE_WORK: u64 = 50_000_000;
 
 /// Returns a page of leases, without their remaining times. Blocks.
 pub(super) fn leases(view: &View, caller: &Caller, request: &LeasesRequest) -> LeasesResponse {
-    let (attachments, prefix, limit) = (view.attachments(), &request.key_prefix, ROWS.limit(request.limit));
+    let attachments = view.attachments();
+    let prefix = &request.key_prefix;
+    let limit = ROWS.limit(request.limit);
     let restricted = view.authorize(caller, &Access::Administration).is_err();
     let mut page = LeasesResponse { restricted, ..LeasesResponse::default() };
     let mut lowest = BTreeMap::new();
@@ -64,19 +66,22 @@ pub(super) fn leases(view: &View, caller: &Caller, request: &LeasesRequest) -> L
 
 /// Returns a page of locks and elections. Blocks.
 pub(super) fn queues(view: &View, caller: &Caller, request: &QueuesRequest) -> Result<QueuesResponse, Error> {
-    let (restricted, limit) = (view.authorize(caller, &Access::Administration).is_err(), ROWS.limit(request.limit));
+    let restricted = view.authorize(caller, &Access::Administration).is_err();
+    let limit = ROWS.limit(request.limit);
     let mut names = BTreeSet::new();
     for (key, lease) in view.attachments().iter() {
         work::add(work::LOOKUP);
         let Some(name) = queue_name(key, lease).filter(|name| *name >= request.start_name) else { continue };
-        if !restricted || view.authorize(caller, &Access::Watch(&KeyRange::prefix(name.clone()))).is_ok() {
+        if !restricted || view.authorize(caller, &Access::Watch(&KeyInterval::prefix(name.clone()))).is_ok() {
             names.insert(name);
             if names.len() > limit + 1 {
                 names.pop_last();
             }
         }
     }
-    let (mut page, mut bytes, mut done) = (QueuesResponse { restricted, ..QueuesResponse::default() }, 0, 0);
+    let mut page = QueuesResponse { restricted, ..QueuesResponse::default() };
+    let mut bytes = 0;
+    let mut done = 0;
     for name in names {
         if page.queues.len() == limit || bytes >= PAGE_BYTES || done >= PAGE_WORK {
             page.next_name = name;
@@ -84,7 +89,8 @@ pub(super) fn queues(view: &View, caller: &Caller, request: &QueuesRequest) -> R
         }
         let (queue, work) = work::measure(|| queue(view, name));
         let queue = queue?;
-        (bytes, done) = (bytes + queue.encoded_len(), done + work);
+        bytes = bytes + queue.encoded_len();
+        done = done + work;
         page.queues.push(queue);
     }
     Ok(page)
@@ -99,8 +105,9 @@ fn queue_name(key: &Bytes, lease: LeaseId) -> Option<Bytes> {
 
 /// Reads a queue. As for locks, every key below the name has a place in it, and the oldest one is the first.
 fn queue(view: &View, name: Bytes) -> Result<Queue, Error> {
-    let (mut oldest, mut length) = (BTreeSet::new(), 0);
-    for (key, found) in view.index().range(&KeyRange::prefix(name.clone()), view.revision()) {
+    let mut oldest = BTreeSet::new();
+    let mut length = 0;
+    for (key, found) in view.index().range(&KeyInterval::prefix(name.clone()), view.revision()) {
         length += 1;
         oldest.insert((found.newest.map(|generation| generation.create), key));
         if oldest.len() > SHOWN_KEYS {

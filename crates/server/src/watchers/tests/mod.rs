@@ -7,7 +7,7 @@ mod survey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_watch::Tip;
 
 use super::streams::{OpenStream, Streams};
@@ -26,7 +26,7 @@ fn revision(n: i64) -> Revision {
 fn watcher(id: i64, key: &str, state: WatcherState, lag: (i64, u64)) -> WatcherReport {
     WatcherReport {
         id,
-        range: KeyRange::key(key.to_owned()),
+        range: KeyInterval::key(key.to_owned()),
         state,
         cursor: revision(REVISION + 1 - lag.0),
         events: 5,

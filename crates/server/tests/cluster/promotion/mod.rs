@@ -27,7 +27,7 @@ use tonic::Status;
 use crate::auth::Token;
 use crate::harness::{TIMEOUT, TestMember};
 
-const FLAGS: [&str; 2] = ["--stentor-cluster-id=0xc1", "--bcrypt-cost=4"];
+const FLAGS: [&str; 2] = ["--cluster-id=0xc1", "--bcrypt-cost=4"];
 
 /// Simulated delay between a relay and its source, which lets tests act between the steps of a promotion.
 const LATENCY: Duration = Duration::from_millis(2);

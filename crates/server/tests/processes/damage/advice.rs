@@ -41,7 +41,7 @@ async fn repairs_can_be_turned_off_and_are_not_repeated_for_ever() {
     member.kill();
     Part::Log.damage(&member.data_dir(), Harm::Delete);
     for (flag, advice) in [
-        ("--stentor-auto-repair=false", "without --stentor-auto-repair=false"),
+        ("--auto-repair=false", "without --auto-repair=false"),
         ("--force-new-cluster", "start this one without the flag"),
     ] {
         member.flags.push(flag.to_owned());

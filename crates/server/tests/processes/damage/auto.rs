@@ -96,7 +96,7 @@ async fn a_member_waits_until_it_is_added() {
 async fn the_snapshots_of_one_member_prevent_an_empty_cluster() {
     let mut three = unstarted(3);
     let backups = three[1].path("backups");
-    three[1].flags.push(format!("--stentor-snapshot-dir={}", backups.display()));
+    three[1].flags.push(format!("--snapshot-dir={}", backups.display()));
     Server::start_all(&mut three).unwrap();
     let due = Instant::now() + TIMEOUT;
     while !backups.exists() || files::named(&backups, |name| name.starts_with("m1-")).is_empty() {

@@ -73,7 +73,7 @@ async fn cluster_with_a_directory_of_certificates() {
     authority.write(folder.path(), "ca");
     authority.sign("stentor-member", &["127.0.0.1"]).write(folder.path(), "tls");
     let user = client(&authority.pem, Some(&authority.sign("root", &[])), b"h2");
-    let mut three = with_encrypted_peers(&[&format!("--stentor-cert-dir={}", folder.path().display())]);
+    let mut three = with_encrypted_peers(&[&format!("--cert-dir={}", folder.path().display())]);
     three.servers.iter_mut().for_each(|server| server.https = true);
     let known = user.clone();
     three.connect = Box::new(move |server| channel(server.port, known.clone()));

@@ -200,7 +200,7 @@ async fn watchers_notice_every_restore() {
 async fn a_relay_takes_scheduled_snapshots_once_it_is_promoted_and_they_can_be_restored() {
     let (mut source, backups) = (start(&[]), tempfile::tempdir().unwrap());
     kv(&source).await.put(put("k", "saved")).await.unwrap();
-    let flag = format!("--stentor-snapshot-dir={}", backups.path().display());
+    let flag = format!("--snapshot-dir={}", backups.path().display());
     let relay = Server::start_relay(&source.binary, &source.endpoint(), &[&flag]).unwrap();
     until_logged(&relay, "no scheduled snapshots are taken until", 1).await;
     assert_eq!(fs::read_dir(backups.path()).unwrap().count(), 0);

@@ -263,7 +263,9 @@ impl Run {
             if room.available_permits() == 0 && self.load.until.is_stopped() {
                 break;
             }
-            let (permit, run, call) = (Arc::clone(&room).acquire_owned().await?, Rc::clone(self), call.clone());
+            let permit = Arc::clone(&room).acquire_owned().await?;
+            let run = Rc::clone(self);
+            let call = call.clone();
             tasks.spawn_local(async move {
                 let _permit = permit;
                 run.done.borrow_mut().late.record(turn.start, now());
@@ -286,7 +288,8 @@ impl Run {
                 }
                 answer => answer?,
             };
-            let (end, check) = (now(), check(turn, &answer));
+            let end = now();
+            let check = check(turn, &answer);
             if check != Check::Conflict || attempt == ATTEMPTS {
                 let mut done = self.done.borrow_mut();
                 done.latency.record(turn.start, end);

@@ -189,7 +189,8 @@ impl Call {
     }
 
     async fn unary<T>(&self, request: Bytes, read: impl Fn(&[u8]) -> Result<T>) -> Result<T> {
-        let (mut frames, mut response) = (Frames::default(), None);
+        let mut frames = Frames::default();
+        let mut response = None;
         let mut each = |message: &[u8]| read(message).map(|read| response = Some(read));
         self.receive(request, |bytes| frames.push(bytes, &mut each)).await?;
         response.context("a response without a message")

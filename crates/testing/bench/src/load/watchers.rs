@@ -159,7 +159,8 @@ impl Streams {
         for connection in self.connections.iter().cycle().skip(self.streams.len()).take(count) {
             let (response, sender) = connection.method("Watch/Watch")?.open().await?;
             let state = Rc::new(State::default());
-            let (seen, its_state) = (Rc::clone(&self.seen), Rc::clone(&state));
+            let seen = Rc::clone(&self.seen);
+            let its_state = Rc::clone(&state);
             let reader = tokio::task::spawn_local(async move {
                 if let Err(error) = its_state.read(response, &seen).await {
                     seen.borrow_mut().failure.get_or_insert(error);
@@ -172,7 +173,8 @@ impl Streams {
 
     /// Creates watchers, spread over the streams, and waits for their confirmation.
     pub(crate) async fn create(&mut self, count: usize, watch: impl Fn(u64) -> WatchCreateRequest) -> Result<()> {
-        let (streams, wanted) = (self.streams.len(), self.seen().created + count as u64);
+        let streams = self.streams.len();
+        let wanted = self.seen().created + count as u64;
         let mut numbers = 0..;
         for (index, stream) in self.streams.iter_mut().enumerate() {
             let mut bytes = BytesMut::new();
@@ -196,7 +198,8 @@ impl Streams {
 
     /// Waits until a count reaches `wanted`. Fails if a stream has failed, or the count stalls.
     async fn wait(&self, what: &str, wanted: u64, count: fn(&Seen) -> u64) -> Result<()> {
-        let (mut last, mut since) = (0, Instant::now());
+        let mut last = 0;
+        let mut since = Instant::now();
         loop {
             let count = count(&self.seen());
             if let Some(failure) = &self.seen().failure {
@@ -206,7 +209,8 @@ impl Streams {
                 return Ok(());
             }
             if count > last {
-                (last, since) = (count, Instant::now());
+                last = count;
+                since = Instant::now();
             }
             ensure!(since.elapsed() < TIMEOUT, "received only {count} of {wanted} {what}, and none for {TIMEOUT:?}");
             sleep(POLL_INTERVAL).await;
@@ -250,7 +254,8 @@ impl Streams {
     /// Measures the latency of events from now on, and forgets that of earlier ones.
     pub(crate) fn time_events(&self) {
         let mut seen = self.seen.borrow_mut();
-        (seen.timed, seen.latency) = (true, Latency::default());
+        seen.timed = true;
+        seen.latency = Latency::default();
     }
 
     /// Returns the highest revision that every stream has reached.
@@ -287,8 +292,10 @@ async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<()> {
 impl State {
     /// Reads the stream until it fails.
     async fn read(&self, response: ResponseFuture, seen: &RefCell<Seen>) -> Result<()> {
-        let (mut body, mut frames) = (Body::accept(response).await?, Frames::default());
-        let (start, mut events) = (Instant::now(), 0);
+        let mut body = Body::accept(response).await?;
+        let mut frames = Frames::default();
+        let start = Instant::now();
+        let mut events = 0;
         loop {
             while self.paused.get() {
                 self.resumed.notified().await;
@@ -297,7 +304,8 @@ impl State {
                 sleep(POLL_INTERVAL).await;
             }
             let bytes = body.next().await?.context("a watch stream ended")?;
-            let (now, mut seen) = (now(), seen.borrow_mut());
+            let now = now();
+            let mut seen = seen.borrow_mut();
             let before = seen.events.received;
             frames.push(&bytes, |message| self.check(message, now, &mut seen))?;
             events += seen.events.received - before;
@@ -307,7 +315,8 @@ impl State {
     /// Checks and counts a response that has arrived at time `now`.
     fn check(&self, message: &[u8], now: u64, seen: &mut Seen) -> Result<()> {
         let mut response = Response::read(message)?;
-        let (id, mut watchers) = (response.watch_id, self.watchers.borrow_mut());
+        let id = response.watch_id;
+        let mut watchers = self.watchers.borrow_mut();
         seen.canceled += u64::from(response.canceled);
         ensure!(!response.canceled, "a watcher was cancelled: {:?}", WatchResponse::decode(message)?);
         if response.created && watchers.is_empty() {

@@ -92,7 +92,8 @@ impl Work {
 
     /// Puts random keys through the JSON gateway.
     pub(crate) fn json_puts(keys: &Keys) -> Work {
-        let (grpc, keys) = (Work::random_puts(keys, VALUE_SIZE), keys.clone());
+        let grpc = Work::random_puts(keys, VALUE_SIZE);
+        let keys = keys.clone();
         let request = move |turn: Turn| {
             let put = put(keys.get(pseudo_random(turn.number)), VALUE_SIZE, turn);
             let [key, value] = [put.key, put.value].map(|bytes| BASE64_STANDARD.encode(bytes));

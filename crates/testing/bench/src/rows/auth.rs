@@ -72,7 +72,8 @@ pub(super) async fn logins(target: &Target, size: Size) -> Result<Figures> {
     }
     let puts =
         Work::random_puts(&Keys::new("auth/", 1_000), VALUE_SIZE).with_token(administrator.enable("root").await?);
-    let (writers, pace) = (Clients::connect(target.endpoints(), 16).await?, Pace::Open(size.or_tiny(500.0, 200.0)));
+    let writers = Clients::connect(target.endpoints(), 16).await?;
+    let pace = Pace::Open(size.or_tiny(500.0, 200.0));
     writers.start(&puts, pace, Until::Elapsed(size.warm_up())).await?;
     let without = writers.start(&puts, pace, Until::Elapsed(size.long_phase(10))).await?.all_right()?;
 

@@ -65,7 +65,8 @@ pub(super) async fn put_gateway(target: &Target, size: Size) -> Result<Figures> 
 /// Returns compare-and-swaps of `count` objects of 1 KiB in turn, and their keys. Creates the objects.
 pub(super) async fn swaps(clients: &Clients, prefix: &str, count: u64) -> Result<(Work, Keys)> {
     let objects = Arc::new(Objects::new(prefix, count, 1_024..=1_024));
-    let (keys, written) = (objects.keys.clone(), Arc::clone(&objects));
+    let keys = objects.keys.clone();
+    let written = Arc::clone(&objects);
     let work = Work::new("KV/Txn", move |turn| objects.write(turn.number, turn.start))
         .checked(move |turn, answer| written.written(turn.number, answer));
     clients.run(&work, Until::Count(count)).await?;
@@ -136,7 +137,8 @@ pub(super) async fn first_list(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("list/", size.pick(500, 50_000, 300_000));
     let clients = Clients::connect(target.endpoints(), size.or_tiny(300, 5)).await?;
     clients.run(&Work::scattered_puts(&keys), Until::Count(keys.count())).await?;
-    let (list, mut figures) = (Work::range(keys.all(), keys.count()), Figures::default());
+    let list = Work::range(keys.all(), keys.count());
+    let mut figures = Figures::default();
     for (name, cost) in [("first", FRESH_LIST), ("second", "server CPU per key, second list")] {
         target.idle_for(SHORT_REST).await?;
         let (_, used) = target.measure(clients.run(&list, Until::Count(1))).await?;
@@ -153,7 +155,8 @@ pub(super) async fn restart(target: &mut Target, size: Size) -> Result<Figures> 
     let keys = Keys::new("restart/", size.pick(500, 100_000, 1_000_000));
     fill(target, size, &keys).await?;
     let get = framed(&RangeRequest { key: keys.get(keys.count() / 2), ..Default::default() });
-    let (mut times, mut lost) = (Vec::new(), 0);
+    let mut times = Vec::new();
+    let mut lost = 0;
     for _ in 0..size.pick(1, 3, 5) {
         let start = Instant::now();
         target.restart()?;

@@ -37,16 +37,20 @@ pub(super) async fn get(target: &mut Target, size: Size) -> Result<Figures> {
 pub(super) async fn fanout(target: &mut Target, size: Size) -> Result<Figures> {
     target.lead_first().await?;
     let (watchers, connections) = size.or_tiny((1_200, 12), (24, 3));
-    let (keys, phase) = (Keys::new("fanout/", 1), Until::Elapsed(size.phase()));
+    let keys = Keys::new("fanout/", 1);
+    let phase = Until::Elapsed(size.phase());
     let writers = writers(target, 4, &keys, Pace::Open(size.or_tiny(200.0, 100.0))).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
     let per_put = |done: &Done, used: &Used| -> Vec<f64> {
         used.members.iter().map(|cpu| cpu.as_secs_f64() * 1e6 / done.calls as f64).collect()
     };
     let (done, used) = target.measure(writers.run(phase.clone())).await?;
-    let (unwatched, mut newest) = (per_put(&done, &used), done.revision);
+    let unwatched = per_put(&done, &used);
+    let mut newest = done.revision;
 
-    let (mut figures, mut delivery, mut busiest) = (Figures::default(), Delivery::default(), Vec::new());
+    let mut figures = Figures::default();
+    let mut delivery = Delivery::default();
+    let mut busiest = Vec::new();
     for endpoints in [&target.endpoints()[..1], target.endpoints()] {
         let mut streams = Streams::open(endpoints, connections, connections).await?;
         // "From now on" would include earlier writes on a member that has not applied them yet.
@@ -104,7 +108,8 @@ async fn write(put: Call) -> Result<()> {
 
 /// Starts a write every 5 ms until one succeeds. Earlier ones may never return, if they went to the dead leader.
 pub(super) async fn first_write(members: &[Call]) {
-    let (mut attempts, mut ticks) = (JoinSet::new(), interval(Duration::from_millis(5)));
+    let mut attempts = JoinSet::new();
+    let mut ticks = interval(Duration::from_millis(5));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for member in members.iter().cycle() {
         tokio::select! {

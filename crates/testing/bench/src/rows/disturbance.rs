@@ -23,7 +23,8 @@ pub(super) const WATCHED: &str = "put rate with / without";
 /// Measures puts at a fixed rate, first undisturbed, then from the start of a compaction until it is done, or at least
 /// as long as before.
 pub(super) async fn compaction(target: &Target, size: Size) -> Result<Figures> {
-    let (phase, revisions) = (size.long_phase(30), size.pick(500, 30_000, 1_000_000));
+    let phase = size.long_phase(30);
+    let revisions = size.pick(500, 30_000, 1_000_000);
     let revision = history(target, size, 64, revisions).await?;
     let writers = writers(target, 16, &Keys::new("present/", 1_000), Pace::Open(size.or_tiny(500.0, 200.0))).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
@@ -61,7 +62,8 @@ struct Phases {
 pub(super) async fn distinct(target: &Target, size: Size) -> Result<Figures> {
     let (watchers, stream_count, connections) = size.or_tiny((10_000, 100, 10), (50, 5, 2));
     let [keys, other_keys] = ["distinct/", "elsewhere/"].map(|prefix| Keys::new(prefix, watchers as u64));
-    let (writers, until) = (writers(target, 1, &keys, Pace::Closed).await?, Until::Elapsed(size.phase() / 2));
+    let writers = writers(target, 1, &keys, Pace::Closed).await?;
+    let until = Until::Elapsed(size.phase() / 2);
     writers.run(until.clone()).await?;
     let [mut without, mut with, mut others] = [(); 3].map(|()| Phases::default());
     let mut delivery = Delivery::default();
@@ -103,10 +105,12 @@ pub(super) async fn distinct(target: &Target, size: Size) -> Result<Figures> {
 /// Measures CPU time per put for growing numbers of watchers that match no put, first of keys, then of ranges.
 pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures> {
     let most = size.pick(1_000, 20_000, 1_000_000);
-    let (counts, keys) = ([0, most / 100, most / 10, most], Keys::new("other/", most as u64));
+    let counts = [0, most / 100, most / 10, most];
+    let keys = Keys::new("other/", most as u64);
     let writers = writers(target, 16, &Keys::new("written/", 1_000), Pace::Closed).await?;
     writers.run(Until::Count(size.pick(100, 5_000, 40_000))).await?;
-    let (mut figures, mut delivery) = (Figures::default(), Delivery::default());
+    let mut figures = Figures::default();
+    let mut delivery = Delivery::default();
     for (name, kind) in [("keys", Distinct::Keys), ("ranges", Distinct::Ranges)] {
         let mut costs = counts.map(|_| Vec::new());
         for round in 0..size.pick(1, 3, 9) {
@@ -115,7 +119,8 @@ pub(super) async fn non_matching(target: &Target, size: Size) -> Result<Figures>
             for step in if round % 2 == 0 { [0, 1, 2, 3] } else { [3, 2, 1, 0] } {
                 layers.truncate(step);
                 while layers.len() < step {
-                    let (below, count) = (counts[layers.len()], counts[layers.len() + 1]);
+                    let below = counts[layers.len()];
+                    let count = counts[layers.len() + 1];
                     let mut layer = Streams::open(target.endpoints(), 1, 20).await?;
                     layer.create(count - below, |index| kind.watch(&keys, below as u64 + index)).await?;
                     layers.push(layer);
@@ -147,7 +152,8 @@ pub(super) async fn behind(target: &Target, size: Size) -> Result<Figures> {
     let watch = watch_all(&history_keys(), history(target, size, 32, revisions).await? - revisions.cast_signed() + 1);
     let writers = writers(target, 1, &Keys::new("present/", 1_000), Pace::Closed).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
-    let (mut none, mut fast) = (Latency::default(), Reader::default());
+    let mut none = Latency::default();
+    let mut fast = Reader::default();
     let mut paced = Reader { pace: Some(100_000.0), ..Reader::default() };
     for round in 0..size.pick(1, 2, 8) {
         let mut order = [None, Some(&mut paced), Some(&mut fast)];
@@ -161,7 +167,8 @@ pub(super) async fn behind(target: &Target, size: Size) -> Result<Figures> {
             }
         }
     }
-    let (mut figures, mut delivery) = (Figures::default(), Delivery::default());
+    let mut figures = Figures::default();
+    let mut delivery = Delivery::default();
     figures.latency("put, no reader", &none);
     for (name, reader) in [("reader of 100,000/s", paced), ("fastest reader", fast)] {
         figures.ratio(&format!("put p99, {name} / none"), reader.puts.micros(99.0), none.micros(99.0));

@@ -115,7 +115,8 @@ pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
     let load = async {
         let requests = async {
             let end = Instant::now() + size.phase() * 2;
-            let (mut ticks, mut sent) = (interval(Duration::from_millis(100) / clients as u32), 0);
+            let mut ticks = interval(Duration::from_millis(100) / clients as u32);
+            let mut sent = 0;
             loop {
                 ticks.tick().await;
                 if Instant::now() >= end {
@@ -128,7 +129,8 @@ pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
         let (done, sent) = writers.during(requests).await?;
         // The last responses arrive after writing has stopped, at the latest.
         let unanswered = streams.unanswered().await;
-        let (rounds, rest) = (done.calls / keys.count(), done.calls % keys.count());
+        let rounds = done.calls / keys.count();
+        let rest = done.calls % keys.count();
         streams.expect(rounds * clients as u64 + rest.min(clients as u64)).await?;
         Ok((done, sent, unanswered))
     };

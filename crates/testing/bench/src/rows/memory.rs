@@ -64,7 +64,8 @@ pub(super) async fn watchers(target: &Target, size: Size, kind: Distinct) -> Res
 
 /// Streams with one idle watcher each.
 pub(super) async fn streams(target: &Target, size: Size) -> Result<Figures> {
-    let (warm, count) = (10, size.pick(50, 2_000, 10_000));
+    let warm = 10;
+    let count = size.pick(50, 2_000, 10_000);
     let keys = Keys::new("idle/", count as u64);
     let (mut streams, before) = warm_streams(target, size, warm).await?;
     streams.add(count).await?;
@@ -85,8 +86,10 @@ pub(super) async fn connections(target: &Target, size: Size) -> Result<Figures> 
 /// Writes without, then with streams that don't read, each on its own connection. At the end these resume, and must
 /// receive everything.
 pub(super) async fn slow_streams(target: &Target, size: Size) -> Result<Figures> {
-    let (slow_count, healthy_count) = (size.pick(3, 100, 400), size.or_tiny(10, 2));
-    let (keys, puts) = (Keys::new("slow/", 1_000), size.pick(200, 4_000, 100_000));
+    let slow_count = size.pick(3, 100, 400);
+    let healthy_count = size.or_tiny(10, 2);
+    let keys = Keys::new("slow/", 1_000);
+    let puts = size.pick(200, 4_000, 100_000);
     let writers = Writers::connect(target.endpoints(), 8, Work::puts(&keys, 1_024), Pace::Closed).await?;
     let mut healthy = Streams::open(target.endpoints(), healthy_count, healthy_count).await?;
     healthy.create(healthy_count, |_| watch_all(&keys, 0)).await?;
@@ -123,7 +126,8 @@ pub(super) async fn slow_streams(target: &Target, size: Size) -> Result<Figures>
 
 /// Measures memory just after small puts of distinct keys through all members, and when it has settled.
 pub(super) async fn after_puts(target: &Target, size: Size) -> Result<Figures> {
-    let (keys, mut figures) = (Keys::new("put/", size.or_tiny(80_000, 200)), Figures::default());
+    let keys = Keys::new("put/", size.or_tiny(80_000, 200));
+    let mut figures = Figures::default();
     figures.push("server RSS, empty", Unit::Bytes, target.resident()?);
     let work = Work::scattered_puts(&keys);
     let writers = Writers::connect(target.endpoints(), size.or_tiny(100, 5), work, Pace::Closed).await?;
@@ -140,7 +144,8 @@ pub(super) fn with_peak<T>(
     work: impl Future<Output = Result<T>>,
 ) -> impl Future<Output = Result<(T, f64)>> {
     // An `async fn` would hold the future twice. Nested calls would then overflow the stack of an unoptimised build.
-    let (mut work, mut peak) = (Box::pin(work), 0.0);
+    let mut work = Box::pin(work);
+    let mut peak = 0.0;
     async move {
         loop {
             let result = tokio::time::timeout(Duration::from_millis(50), &mut work).await;

@@ -45,7 +45,8 @@ pub(super) async fn swap(target: &mut Target, size: Size, members: usize) -> Res
 pub(super) async fn events(target: &mut Target, size: Size) -> Result<Figures> {
     target.add_to_database(0)?;
     let (first, second) = target.endpoints().split_at(1);
-    let (writers, other_writers) = (Clients::connect(first, 16).await?, Clients::connect(second, 16).await?);
+    let writers = Clients::connect(first, 16).await?;
+    let other_writers = Clients::connect(second, 16).await?;
     // One key for each swap of a phase, so that the swaps of a server that falls behind don't conflict.
     let count = size.pick(100, 200, 2_000);
     let (work, keys) = swaps(&writers, "/registry/pods/", count).await?;

@@ -58,7 +58,8 @@ impl<'a> Puts<'a> {
         let ((done, at_serving), at_source) = self.source.measure(write(self.size.phase())).await?;
         let seen = streams.seen();
         self.delivery.add(seen.events);
-        let (source_cpu, serving_cpu) = (at_source.per(done.calls), at_serving.per(done.calls));
+        let source_cpu = at_source.per(done.calls);
+        let serving_cpu = at_serving.per(done.calls);
         Ok(Phase { source_cpu, serving_cpu, latency: seen.latency.clone() })
     }
 
@@ -125,7 +126,8 @@ pub(super) async fn memory(source: &Target, size: Size) -> Result<Figures> {
 pub(super) async fn scale(source: &Target, size: Size) -> Result<Figures> {
     let watchers = size.or_tiny(2_500, 10);
     let mut puts = Puts::connect(source, size, 10.0).await?;
-    let (mut figures, mut costs) = (Figures::default(), Vec::new());
+    let mut figures = Figures::default();
+    let mut costs = Vec::new();
     for &relays in size.pick::<&[usize]>(&[1, 2], &[1, 2, 4], &[1, 2, 4, 8]) {
         let phase = puts.measure(&source.start_relays(relays)?, watchers).await?;
         let cost = phase.serving_cpu / (relays * watchers) as f64;

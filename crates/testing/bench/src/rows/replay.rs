@@ -29,7 +29,8 @@ impl Replays {
     async fn measure(&mut self, target: &mut Target, revisions: u64, from: Place, times: u64) -> Result<(f64, f64)> {
         let watch = watch_all(&history_keys(), self.last_revision - revisions.cast_signed() + 1);
         let events = revisions * self.streams as u64;
-        let (mut elapsed, mut cpu) = (Vec::new(), Vec::new());
+        let mut elapsed = Vec::new();
+        let mut cpu = Vec::new();
         for _ in 0..times {
             if from == Place::Disk {
                 target.restart_cold()?;

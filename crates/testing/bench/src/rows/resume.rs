@@ -171,7 +171,8 @@ pub(super) async fn cost(target: &mut Target, size: Size) -> Result<Figures> {
     figures.push(BUSY, Unit::Micros, cpu / events as f64);
 
     let shared = Keys::new("shared/", many);
-    let (inside, outside) = (shared.clone(), Keys::new("beside/", many));
+    let inside = shared.clone();
+    let outside = Keys::new("beside/", many);
     let key = move |number: u64| if number.is_multiple_of(10) { inside.get(number) } else { outside.get(number) };
     let last = write(target, 0..many, 10, key).await?;
     target.idle_for(size.rest()).await?;

@@ -43,7 +43,8 @@ where
     let start = Instant::now();
     let mut tasks = JoinSet::new();
     for mut client in clients {
-        let (tally, next) = (tally.clone(), next.clone());
+        let tally = tally.clone();
+        let next = next.clone();
         tasks.spawn_local(async move {
             for turns in 1.. {
                 let turn = Turn { number: next.replace(next.get() + 1), start: now() };

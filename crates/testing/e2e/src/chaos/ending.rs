@@ -120,7 +120,8 @@ fn compare_with_log((revision, held): &(i64, Pairs), log: &Log) -> Result<()> {
     ensure!(*revision == log.revision, "the member is at revision {revision}, but {} was published", log.revision);
     let keys = held.keys().chain(log.pairs().keys());
     for key in keys {
-        let (found, due) = (held.get(key), log.pairs().get(key));
+        let found = held.get(key);
+        let due = log.pairs().get(key);
         ensure!(found == due, "{key} is {found:?}, but according to the history it is {due:?}");
     }
     Ok(())

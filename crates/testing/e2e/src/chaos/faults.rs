@@ -206,13 +206,15 @@ pub(super) async fn inject(
         }
         Fault::FullDisk(target) => fill_disk(testbed, load, pick(target)).await?,
         Fault::CutOff(target, mode) => {
-            let (database, target) = (testbed.database()?, pick_all(target));
+            let database = testbed.database()?;
+            let target = pick_all(target);
             target.iter().for_each(|n| database.set_links(*n, mode));
             sleep(lasts).await;
             target.iter().for_each(|n| database.heal(*n));
         }
         Fault::CutAnywhere => {
-            let (database, until) = (testbed.database()?, Instant::now() + lasts);
+            let database = testbed.database()?;
+            let until = Instant::now() + lasts;
             while Instant::now() < until {
                 let link = database.link(rng.random_range(0..MEMBERS)).await?;
                 match rng.random_ratio(1, 4) {

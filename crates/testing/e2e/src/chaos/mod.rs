@@ -94,7 +94,8 @@ pub async fn run(options: &Options) -> Result<()> {
 /// Runs a future until it completes or this process receives a termination signal. All processes started by the run
 /// then end as well.
 async fn unless_interrupted<T>(run: impl Future<Output = Result<T>>) -> Result<T> {
-    let (mut end, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut end = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::select! {
         done = run => done,
         _ = end.recv() => bail!("ended by SIGTERM"),

@@ -83,7 +83,8 @@ pub async fn run(stentor: &Path, source: &Path, rounds: usize, seed: u64) -> Res
     let in_memory = ["--data-dir=", "--auto-compaction-retention=1s"];
     let second_level = Relay::start(stentor, &[on_disk.server.endpoint()], &in_memory)?;
     let relays = vec![on_disk, second_level, Relay::start(stentor, &cluster, &["--prefix=/a/"])?];
-    let (version, random) = (Version::of(source)?, Random::new(seed));
+    let version = Version::of(source)?;
+    let random = Random::new(seed);
     let mut run = Run { members, relays, version, random, report: Report::default(), warm_restarts: 0 };
     run.check(rounds).await.with_context(|| {
         let logs: Vec<_> = run.relays.iter().map(|relay| relay.server.log_tail()).collect();

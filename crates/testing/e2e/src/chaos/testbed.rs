@@ -87,7 +87,8 @@ impl Testbed {
         }
         let mut members = Vec::new();
         for (member, server) in processes.servers.iter_mut().enumerate() {
-            let (peer, endpoint) = (server.peer.clone().context("no peer URL")?, server.endpoint());
+            let peer = server.peer.clone().context("no peer URL")?;
+            let endpoint = server.endpoint();
             let at = directory.join(&peer.name);
             let disk = options.own_mounts.then(|| Disk::mount(&at, setup.disk_size)).transpose()?.map(Arc::new);
             server.set_data_dir(at.join("data"));

@@ -131,7 +131,8 @@ impl WatchOptions {
             0 => Keys::Key(key(random)),
             1 => Keys::Prefix(key(random).chars().take(3).collect()),
             2 => {
-                let (one, other) = (key(random), key(random));
+                let one = key(random);
+                let other = key(random);
                 if one == other { Keys::All } else { Keys::Interval(one.clone().min(other.clone()), one.max(other)) }
             }
             _ => Keys::All,
@@ -145,7 +146,8 @@ impl WatchOptions {
         };
         let selection =
             Selection { keys, prev_kv: random.one_in(2), skip_puts: random.one_in(8), skip_deletes: random.one_in(6) };
-        let (progress, fragment) = (random.one_in(2), !random.one_in(4));
+        let progress = random.one_in(2);
+        let fragment = !random.one_in(4);
         WatchOptions { selection, start, progress, fragment, needs_leader: random.one_in(3) }
     }
 }
@@ -260,7 +262,8 @@ pub(super) async fn replay(shared: &Shared, client: &Client, from: i64, time_lim
     let options = WatchOptions { selection, start: from, progress: false, fragment: true, needs_leader: false };
     let mut record = Record::new(options);
     let mut stream = stream::open(client, record.create(), false).await?;
-    let (mut parts, deadline) = (Vec::new(), Instant::now() + time_limit);
+    let mut parts = Vec::new();
+    let deadline = Instant::now() + time_limit;
     let newest = shared.lock().log.revision;
     while record.cursor <= newest {
         let response =

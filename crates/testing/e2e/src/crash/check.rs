@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn unexpected_deletes_are_detected() {
-        let (a, b) = (event(4, "a", None, 0), event(4, "b", None, 0));
+        let a = event(4, "a", None, 0);
+        let b = event(4, "b", None, 0);
         checked(&[a.clone(), b.clone()], |_| {}).unwrap();
         let held = |journal: &mut Journal| {
             journal.leases.insert(7);
@@ -206,7 +207,8 @@ mod tests {
         let two = |journal: &mut Journal| {
             journal.add(vec![("c".into(), Some("3".into())), ("d".into(), Some("3".into()))], None);
         };
-        let (c, d) = (event(4, "c", Some("3"), 0), event(4, "d", Some("3"), 0));
+        let c = event(4, "c", Some("3"), 0);
+        let d = event(4, "d", Some("3"), 0);
         checked(&[], two).unwrap();
         checked(&[c.clone(), d], two).unwrap();
         assert!(checked(std::slice::from_ref(&c), two).is_err(), "half");

@@ -110,7 +110,8 @@ fn hash_cached(request: &Request, left: &mut Answer, right: &mut Answer) {
     }
     let (Answer::HashKv(left), Answer::HashKv(right)) = (left, right) else { return };
     if *revision == 0 && (left.hash_revision == 0 || right.hash_revision == 0) {
-        (left.hash_revision, left.compact_revision) = (right.hash_revision, right.compact_revision);
+        left.hash_revision = right.hash_revision;
+        left.compact_revision = right.compact_revision;
     }
     let at_compacted = |answer: &HashKvResponse| answer.compact_revision == answer.hash_revision;
     if left.hash_revision == right.hash_revision && (at_compacted(left) || at_compacted(right)) {
@@ -297,7 +298,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
             let (Answer::Failed { code, text }, Answer::Failed { code: newer, text: same }) = (etcd, stentor) else {
                 return;
             };
-            let (many, few) = (EtcdError::RequestTooManyRequests, EtcdError::MemberNotEnoughStarted);
+            let many = EtcdError::RequestTooManyRequests;
+            let few = EtcdError::MemberNotEnoughStarted;
             if text == same && [many.text(), few.text()].contains(&text.as_str()) {
                 *code = *newer;
             }

@@ -141,14 +141,16 @@ mod tests {
             ..RangeRequest::default()
         };
         let answer = |kvs: &[KeyValue]| Answer::Range(RangeResponse { kvs: kvs.to_vec(), more, ..Default::default() });
-        let (mut left, mut right) = (answer(left), answer(right));
+        let mut left = answer(left);
+        let mut right = answer(right);
         normalize(&Request::Range(range), &mut left, &mut right);
         left == right
     }
 
     fn refused_alike(left: &str, right: &str) -> bool {
         let answer = |text: &str| Answer::Failed { code: 8, text: format!("{TOO_LARGE}{text}") };
-        let (mut left, mut right) = (answer(left), answer(right));
+        let mut left = answer(left);
+        let mut right = answer(right);
         normalize(&Request::Range(RangeRequest::default()), &mut left, &mut right);
         left == right
     }

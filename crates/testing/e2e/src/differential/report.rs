@@ -30,7 +30,8 @@ impl fmt::Display for Difference {
 
 /// Formats two values, marking the lines that differ.
 pub(crate) fn compare_debug(names: [&dyn fmt::Display; 2], left: &impl Debug, right: &impl Debug) -> String {
-    let (left, right) = (format!("{left:#?}"), format!("{right:#?}"));
+    let left = format!("{left:#?}");
+    let right = format!("{right:#?}");
     let (left, right): (Vec<_>, Vec<_>) = (left.lines().collect(), right.lines().collect());
     let same = left.iter().zip(&right).take_while(|(l, r)| l == r).count();
     let tail = left.iter().rev().zip(right.iter().rev()).take_while(|(l, r)| l == r).count();

@@ -208,7 +208,8 @@ impl Run {
         }
         let [reference, subject] = &mut self.sides;
         let (left, right) = tokio::join!(reference.execute(by, request), subject.execute(by, request));
-        let (left, right) = (left?, right?);
+        let left = left?;
+        let right = right?;
         if self.options.trace {
             println!("    {left:?}");
         }
@@ -219,7 +220,8 @@ impl Run {
         }
         let was_enabled = self.generator.world.accounts.enabled;
         self.generator.learn(by, request, &left, &self.sides[0].streams);
-        let (revision, compacted) = (self.generator.world.revision, self.generator.world.compacted);
+        let revision = self.generator.world.revision;
+        let compacted = self.generator.world.compacted;
         self.sides.iter_mut().for_each(|side| side.compacted = compacted);
         match (request, &left) {
             (Request::Watch(stream, create), Answer::Watch(answers)) => {
@@ -259,9 +261,11 @@ impl Run {
 
     /// Returns the unexpected difference between two answers.
     fn compare(&mut self, request: &Request, left: &Answer, right: &Answer) -> Option<String> {
-        let (mut left, mut right) = (left.clone(), right.clone());
+        let mut left = left.clone();
+        let mut right = right.clone();
         normalize(request, &mut left, &mut right);
-        let (reference, subject) = (self.sides[0].version, self.sides[1].version);
+        let reference = self.sides[0].version;
+        let subject = self.sides[1].version;
         for known in KNOWN.iter().filter(|known| known.applies(reference, subject)) {
             let Pattern::Answer(make_equal) = known.pattern else { continue };
             let before = (left.clone(), right.clone());
@@ -304,7 +308,8 @@ impl Run {
     /// Compares the observers' new events, up to the current revision.
     async fn compare_histories(&mut self) -> Result<()> {
         let revision = self.generator.world.revision;
-        let (opened_at, known) = (self.observed_from.0, self.history.len() - self.observed_from.1);
+        let opened_at = self.observed_from.0;
+        let known = self.history.len() - self.observed_from.1;
         let mut seen = Vec::new();
         for side in &mut self.sides {
             if revision > opened_at {
@@ -392,7 +397,8 @@ fn check_events(watcher: &mut Watcher, at: usize, side: &Side, wrong: &mut Vec<S
         });
         let replay = watcher.replay(due, side.compacted);
         if event.as_ref() == replay.as_ref().map(|replay| replay.expected) {
-            (due, came) = (due + 1, came + 1);
+            due = due + 1;
+            came = came + 1;
             late.clear();
             continue;
         }
@@ -409,13 +415,15 @@ fn check_events(watcher: &mut Watcher, at: usize, side: &Side, wrong: &mut Vec<S
             if part.is_none() {
                 late.push(due);
             }
-            (due, came) = (due + 1, came + usize::from(part.is_some()));
+            due = due + 1;
+            came = came + usize::from(part.is_some());
             continue;
         }
         let names: [&dyn std::fmt::Display; 2] = [&"due", &side.version];
         let what = compare_debug(names, &watcher.expected.get(due), &event.as_ref());
         wrong.push(format!("{}, event {due} of {} expected events:\n{what}", watcher.show(), watcher.expected.len()));
-        (due, came) = (watcher.expected.len(), got.len());
+        due = watcher.expected.len();
+        came = got.len();
         break;
     }
     watcher.checked[at] = (due, came);

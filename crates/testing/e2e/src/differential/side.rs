@@ -73,7 +73,8 @@ impl Side {
         let client = Client::connect(&server.endpoint()).await?;
         let observer = Stream::open(&client);
         let streams = (0..STREAMS).map(|_| Stream::open(&client)).collect();
-        let (leases, tokens) = (LeaseIds::default(), Tokens::default());
+        let leases = LeaseIds::default();
+        let tokens = Tokens::default();
         let mut side =
             Side { version, compacted: 0, observer, streams, leases, tokens, client, keep_alive: None, server };
         side.observe(Credentials::Missing, 2).await?;
@@ -201,7 +202,9 @@ impl Side {
                         return Answer::Failed { code: -1, text: "a chunk after the one with the header".into() };
                     }
                     joined.kvs.extend(chunk.kvs);
-                    (joined.header, joined.count, joined.more) = (chunk.header, chunk.count, chunk.more);
+                    joined.header = chunk.header;
+                    joined.count = chunk.count;
+                    joined.more = chunk.more;
                 }
             }
         }
@@ -271,7 +274,8 @@ impl Side {
 /// Puts [`EXPIRING`] in one revision.
 fn expiring(lease: i64) -> TxnRequest {
     let puts = EXPIRING.map(|key| {
-        let (key, value) = (Bytes::from_static(key), Bytes::from_static(b"x"));
+        let key = Bytes::from_static(key);
+        let value = Bytes::from_static(b"x");
         RequestOp { request: Some(Op::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })) }
     });
     TxnRequest { success: puts.into(), ..TxnRequest::default() }

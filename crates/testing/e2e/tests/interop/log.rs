@@ -37,7 +37,7 @@ fn text(value: &Value) -> Result<String> {
 
 #[test]
 fn the_log_contains_acknowledged_writes_once_and_in_order() -> Result<()> {
-    let mut server = Server::start(programs::stentor(), &["--stentor-keep-log"])?;
+    let mut server = Server::start(programs::stentor(), &["--keep-log"])?;
     let ctl = Tool::new(programs::stentorctl(), &server.endpoint());
     let data = server.data_dir();
     let mut expected: Vec<(String, String)> = Vec::new();

@@ -16,7 +16,8 @@ fn decode(bytes: &[u8]) -> Outcome {
     let _ = Label::from_bytes(bytes);
     let data = [bytes, &crc32c::crc32c(bytes).to_be_bytes()].concat();
     let Some(batch) = Batch::from_data(data.into()) else { return Outcome::Refused };
-    let (place, time) = (Place::default().next(batch.digest), Duration::from_secs(1));
+    let place = Place::default().next(batch.digest);
+    let time = Duration::from_secs(1);
     let reply = Reply {
         head: Head { label: LABEL.to_bytes(), end: place, ..Head::default() },
         rows: vec![Row { place, data: batch.data }],

@@ -79,7 +79,8 @@ struct Content {
 
 impl Content {
     fn of(log: &Log) -> Content {
-        let (start, last) = (log.start(), log.last());
+        let start = log.start();
+        let last = log.last();
         let entries = if last.index == start.index {
             Vec::new()
         } else {
@@ -101,7 +102,8 @@ fn samples() -> Vec<Vec<u8>> {
         context: "context".into(),
         data: data.into(),
     };
-    let (one, two) = (entry(1, 1, EntryKind::Normal, b"one"), entry(1, 2, EntryKind::Change, &[7; 100]));
+    let one = entry(1, 1, EntryKind::Normal, b"one");
+    let two = entry(1, 2, EntryKind::Change, &[7; 100]);
     let sample = |changes: &dyn Fn(&mut Log) -> Result<(), LogError>| -> Result<Vec<u8>, LogError> {
         let disk = memory::Disk::new();
         let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS)?;

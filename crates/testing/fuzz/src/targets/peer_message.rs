@@ -70,7 +70,9 @@ impl Member {
         let replica = replica(log, START, &membership);
         let mut member = Member { replica, disk, applied: START, membership };
         let entries = (2..6).map(|index| RaftEntry { term: 1, index, data: "data".into(), ..RaftEntry::default() });
-        let (log_term, index, commit) = (START.term, START.index, 4);
+        let log_term = START.term;
+        let index = START.index;
+        let commit = 4;
         member.receive(RaftMessage { log_term, index, commit, entries: entries.collect(), ..message_of(APPEND, 1) });
         member
     }
@@ -95,7 +97,8 @@ impl Member {
         let advanced = self.replica.advance(&mut taken);
         assert!(advanced.is_ok(), "a message has stopped a member: {advanced:?}");
         if let Some((position, membership)) = taken.installed {
-            (self.applied, self.membership) = (position, membership);
+            self.applied = position;
+            self.membership = membership;
         }
         if let Some(position) = taken.committed.filter(|position| position.index > self.applied.index) {
             self.applied = position;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_proto::KeyRange;
+use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use crate::{Outcome, Target};
@@ -12,24 +12,24 @@ pub const KEY_RANGE: Target = Target { name: "key_range", decode, samples, refus
 
 fn decode(bytes: &[u8]) -> Outcome {
     let Ok(request) = RangeRequest::decode(bytes) else { return Outcome::Refused };
-    let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
+    let range = KeyInterval::from_wire(request.key.clone(), request.range_end.clone());
     let (key, range_end) = range.to_wire();
     assert_eq!((&key, &range_end), (&request.key, &request.range_end), "the encoded range equals the input");
-    assert_eq!(KeyRange::from_wire(key.clone(), range_end), range);
+    assert_eq!(KeyInterval::from_wire(key.clone(), range_end), range);
     assert_eq!(range.contains(&key), !range.is_empty(), "a range that is not empty must contain its start: {range:?}");
     Outcome::Accepted
 }
 
 fn samples() -> Vec<Vec<u8>> {
     let ranges = [
-        KeyRange::key("hello"),
-        KeyRange::prefix("/registry/pods/"),
-        KeyRange::prefix(&b"\xff\xff"[..]),
-        KeyRange::interval("b", "a"),
-        KeyRange::from_key("k"),
-        KeyRange::all(),
+        KeyInterval::key("hello"),
+        KeyInterval::prefix("/registry/pods/"),
+        KeyInterval::prefix(&b"\xff\xff"[..]),
+        KeyInterval::interval("b", "a"),
+        KeyInterval::from_key("k"),
+        KeyInterval::all(),
     ];
-    let request = |range: KeyRange| {
+    let request = |range: KeyInterval| {
         let (key, range_end) = range.to_wire();
         RangeRequest { key, range_end, revision: 7, limit: 100, ..RangeRequest::default() }.encode_to_vec()
     };

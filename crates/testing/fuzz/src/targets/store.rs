@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::{
     alarm_request, request_op,
 };
 use stentor_proto::storagepb::{Identity, MemberRecord, log_entry::Op};
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_state::Store;
 
 /// Opens the store on a disk.
@@ -35,7 +35,7 @@ pub(crate) fn fill(store: &Store) -> Result<(), Error> {
 /// Reads every key, all of history, and the hash.
 pub(crate) fn read_everything(store: &Store) -> Result<(), Error> {
     let view = store.view();
-    let (key, range_end) = KeyRange::all().to_wire();
+    let (key, range_end) = KeyInterval::all().to_wire();
     view.range(&RangeRequest { key, range_end, ..Default::default() })?;
     for record in view.history(view.compacted().unwrap_or(Revision::FIRST), view.revision())? {
         let record = record?;

@@ -12,7 +12,8 @@ pub async fn writes_survive_the_loss_of_the_leader(cluster: &mut dyn Cluster) ->
     let all = cluster.members();
     for loss in [Loss::Killed, Loss::Stopped, Loss::Isolated] {
         let old = cluster.leader(&all).await?;
-        let (others, key) = (cluster.others(old), format!("{loss:?}"));
+        let others = cluster.others(old);
+        let key = format!("{loss:?}");
         cluster.put(old, &key, "before").await?;
         match loss {
             Loss::Killed => cluster.kill(old).await?,

@@ -197,7 +197,9 @@ impl Service {
     /// Replaces primary and standby by new ones with these tables.
     pub fn restore(&self, backup: Tables) {
         let mut state = self.0.lock();
-        (state.tables, state.standby, state.replication) = (backup, None, Replication::Working);
+        state.tables = backup;
+        state.standby = None;
+        state.replication = Replication::Working;
         state.replace_server();
     }
 

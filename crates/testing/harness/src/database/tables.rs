@@ -93,7 +93,8 @@ impl Tables {
 
     pub(super) fn reopen(&mut self, old: &Bytes, new: Bytes, batch: Batch) -> bool {
         let Some(head) = self.head.as_mut().filter(|head| head.label == old) else { return false };
-        (head.label, head.is_lost) = (new, false);
+        head.label = new;
+        head.is_lost = false;
         self.append(batch);
         true
     }

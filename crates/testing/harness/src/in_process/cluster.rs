@@ -152,7 +152,8 @@ impl TestCluster {
     async fn run(&mut self, number: usize, members: &[usize], joins: bool) -> Result<(), InitialCheckError> {
         let Host { disks, stall, damage, .. } = self.hosts.entry(number).or_default().clone();
         self.runs += 1;
-        let (setup, received) = (self.setup(number, members, joins), self.received.take());
+        let setup = self.setup(number, members, joins);
+        let received = self.received.take();
         let setup = if received.is_some() { setup.on_threads() } else { setup };
         let environment = Environment { dialer: self.dialer(number), ..setup.environment() };
         let adapt = |storage: Storage| Storage {
@@ -179,7 +180,8 @@ impl TestCluster {
 
     /// Returns a function that opens a connection from this member to the one with the given number.
     fn connector(&self, from: usize) -> impl Fn(usize) -> io::Result<DuplexStream> + use<> {
-        let (network, ports) = (self.network.clone(), self.peer_ports.clone());
+        let network = self.network.clone();
+        let ports = self.peer_ports.clone();
         move |to| network.link(from, to).connect(|| ports.lock().entry(to).or_default().connect())
     }
 

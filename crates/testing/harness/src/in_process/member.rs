@@ -73,7 +73,8 @@ impl Setup {
 
     /// Returns the deterministic environment of the member.
     pub fn environment(&self) -> Environment {
-        let (start, offset) = (self.clock_started, self.clock_offset_ms.clone());
+        let start = self.clock_started;
+        let offset = self.clock_offset_ms.clone();
         let wall =
             move || (1_700_000_000_000 + start.elapsed().as_millis() as i64 + offset.load(Ordering::Relaxed)) as u64;
         Environment {

@@ -11,7 +11,8 @@ pub(super) fn client_socket(client: SocketAddr, server: SocketAddr) -> Option<St
 /// Finds the inode of the client's socket in the kernel's table. Compares both addresses, since another connection may
 /// use the same local port.
 fn socket_between(table: &str, client: SocketAddr, server: SocketAddr) -> Option<String> {
-    let (local, remote) = (in_table(client)?, in_table(server)?);
+    let local = in_table(client)?;
+    let remote = in_table(server)?;
     table.lines().find_map(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
         let at_client = columns.get(1) == Some(&local.as_str()) && columns.get(2) == Some(&remote.as_str());

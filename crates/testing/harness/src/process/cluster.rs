@@ -34,7 +34,8 @@ impl Processes {
 
     /// Puts the links between the members under the control of [`Cluster::network`]. Call this before the first start.
     pub fn with_network(mut self) -> Result<Processes> {
-        let (network, mut ports) = (Network::default(), Vec::new());
+        let network = Network::default();
+        let mut ports = Vec::new();
         let mut peers: Vec<_> = self.servers.iter_mut().filter_map(|server| server.peer.as_mut()).collect();
         for (member, peer) in peers.iter_mut().enumerate() {
             let port = network.expose(member, &peer.listen_url)?;

@@ -52,7 +52,8 @@ impl Running {
     pub fn start(command: &mut Command) -> Running {
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
-        let (mut out, mut err) = (child.stdout.take().expect("a pipe"), child.stderr.take().expect("a pipe"));
+        let mut out = child.stdout.take().expect("a pipe");
+        let mut err = child.stderr.take().expect("a pipe");
         let (send, pieces) = channel();
         std::thread::spawn(move || {
             let mut piece = [0; 4096];

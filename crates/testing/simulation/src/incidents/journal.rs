@@ -76,7 +76,8 @@ impl Incidents {
     fn plan_loss(&mut self, witness: usize, state: &mut State) -> Vec<Step> {
         use LossStep::{Accept, AwaitMark, AwaitWrite, Begin, Calm, Lose};
         let all = 0..state.hosts.len();
-        let (keeps_running, keeps_caches) = (self.random.below(5) < 3, self.random.one_in(2));
+        let keeps_running = self.random.below(5) < 3;
+        let keeps_caches = self.random.one_in(2);
         let spared = if keeps_running { witness..witness + 1 } else { all.clone() };
         let mut steps = vec![Step::Spare(spared), Step::Loss(Calm(true)), Step::Pause(SPARE_TIME)];
         steps.extend([Step::Loss(Begin(witness)), self.pause(0, 1_500), Step::Loss(AwaitWrite(witness))]);

@@ -42,7 +42,9 @@ impl Core {
             return false;
         }
         if let (Some(mut watcher), Some(remote)) = (self.detach(shared, key), &mut self.remote) {
-            (watcher.from, watcher.state, watcher.notification) = (from, SyncState::Synced, Notification::None);
+            watcher.from = from;
+            watcher.state = SyncState::Synced;
+            watcher.notification = Notification::None;
             remote.add(watcher, floor);
         }
         true
@@ -52,10 +54,12 @@ impl Core {
     pub(super) fn deliver_remote(&mut self, shared: &SharedStream, tip: Tip) -> Work {
         let Some(all) = &mut self.remote else { return Work::Nothing };
         let Some((remote, item)) = all.next_item() else { return Work::Nothing };
-        let (id, watcher) = (remote.watcher.id, &mut remote.watcher);
+        let id = remote.watcher.id;
+        let watcher = &mut remote.watcher;
         match item {
             FeedItem::Events(events) => {
-                let (count, bytes) = (events.len() as u64, events.iter().map(|event| event.encoded_len() as u64).sum());
+                let count = events.len() as u64;
+                let bytes = events.iter().map(|event| event.encoded_len() as u64).sum();
                 watcher.count(count, bytes);
                 self.usage.sent.events += count;
                 self.usage.sent.bytes += bytes;

@@ -126,7 +126,8 @@ mod tests {
     fn every_leader_change_is_logged_once() {
         let status = |term, leader, role| RaftStatus { term, leader, role };
         let follower = |term, leader| status(term, leader, Role::Follower);
-        let (leader, candidate) = (status(5, Some(1), Role::Leader), status(6, None, Role::Candidate));
+        let leader = status(5, Some(1), Role::Leader);
+        let candidate = status(6, None, Role::Candidate);
         for (last, now, expected) in [
             (follower(4, None), leader, Some(LeaderChange::Leads)),
             (leader, leader, None),

@@ -38,7 +38,8 @@ impl Membership {
     pub(super) async fn probe(&self, member: u64) -> Option<Reading> {
         let (clocks, read) = timeout(PERIOD, self.backend.clocks(member)).await.ok()??;
         let origin = |unix_ms| self.local.clock.origin_within(unix_ms, &read);
-        let (system, cluster) = (origin(clocks.system_unix_ms), clocks.cluster_unix_ms.map(origin));
+        let system = origin(clocks.system_unix_ms);
+        let cluster = clocks.cluster_unix_ms.map(origin);
         Some(Reading { member, system, cluster, is_doubtful: clocks.doubtful })
     }
 }

@@ -105,7 +105,8 @@ impl Membership {
         let clock = &self.local.clock;
         let Some(own) = clock.origin() else { return };
         let newest_change = self.origin_of_newest_change();
-        let (from, to) = (own.max(newest_change), median.nearest(own));
+        let from = own.max(newest_change);
+        let to = median.nearest(own);
         if (to - from).abs() <= CLOCK_TOLERANCE_MS {
             comparisons.jumps_at = None;
             return clock.set(to, Trust::doubtful_if(clock.is_doubtful() && !median.is_narrow()));

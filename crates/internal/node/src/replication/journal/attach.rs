@@ -243,7 +243,8 @@ impl Examiner<'_> {
 
     /// Returns a row that bumps the revision, and compacts all before it.
     fn new_lineage(&self) -> Batch {
-        let (id, bump_unix_ms) = (new_lineage_id(self.environment), Some((self.environment.wall_unix_ms)()));
+        let id = new_lineage_id(self.environment);
+        let bump_unix_ms = Some((self.environment.wall_unix_ms)());
         Batch::of_entry(id, own_entry(Op::BeginLineage(BeginLineage { id, bump_unix_ms, is_fork: true, parent: 0 })))
     }
 }

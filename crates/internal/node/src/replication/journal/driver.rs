@@ -181,7 +181,8 @@ impl Driver {
 
     /// Tells all members that the journal has lost rows. Returns whether that has worked.
     async fn mark_lost(&mut self, label: Label, stop: &CancellationToken) -> bool {
-        let (database, limit) = (&*self.journal.database, self.journal.call_time());
+        let database = &*self.journal.database;
+        let limit = self.journal.call_time();
         for _ in 0..MARKING_ATTEMPTS {
             match within(limit, database.mark_lost(label.to_bytes())).await {
                 Ok(()) => return true,
@@ -198,7 +199,8 @@ impl Driver {
         let mut damaged = pin!(self.local.integrity.damaged());
         let mut hints = self.journal.database.hints();
         let mut exchanging: Option<Exchanging> = None;
-        let (mut leave_by, mut is_drained) = (None::<Duration>, false);
+        let mut leave_by = None::<Duration>;
+        let mut is_drained = false;
         loop {
             let now = self.journal.started.elapsed();
             if self.protocol.tick(now) {
@@ -388,7 +390,8 @@ impl Driver {
     fn install(&mut self) -> Result<(), Fault> {
         let Some(loaded) = self.loaded.take() else { return Ok(()) };
         let Loaded { store, cursor, applied, contradicts } = *loaded;
-        let (known, end) = (self.protocol.cursor().place.position, cursor.place.position);
+        let known = self.protocol.cursor().place.position;
+        let end = cursor.place.position;
         if !self.protocol.needs_snapshot() || (end <= known && self.index > 0) {
             store.refuse();
             return Ok(());
@@ -409,7 +412,8 @@ impl Driver {
 
     /// Serves the reads whose entries are applied, and pauses the protocol while the applier lags.
     fn follow_applier(&mut self) {
-        let (progress, reads) = (&self.local.progress, &mut self.feed.reads);
+        let progress = &self.local.progress;
+        let reads = &mut self.feed.reads;
         // The horizon is the position of a row, and a reply may end before it. Only once all rows up to it are passed
         // on does `index` cover them.
         if let Some((number, Some(horizon))) = self.round
@@ -443,7 +447,8 @@ impl Driver {
     /// Tells the other tasks what the protocol knows. This happens a few times per election timeout.
     fn publish_outlook(&mut self) {
         self.feed.reads.rounds.retain(|read| !read.is_closed());
-        let (others, snapshot) = (self.protocol.others(), self.protocol.snapshot().cloned());
+        let others = self.protocol.others();
+        let snapshot = self.protocol.snapshot().cloned();
         let since_snapshot =
             self.protocol.cursor().bytes.saturating_sub(snapshots::summary_of(snapshot.as_ref()).bytes);
         self.local.metrics.journal.bytes_since_snapshot.set(since_snapshot as i64);

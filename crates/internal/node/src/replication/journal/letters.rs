@@ -46,9 +46,11 @@ pub(super) struct Calls {
 
 /// Calls another member. Fails as soon as that isn't active. Cancel safe.
 pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result<Response, Status> {
-    let (calls, mut outlook) = (&journal.calls, journal.outlook.subscribe());
+    let calls = &journal.calls;
+    let mut outlook = journal.outlook.subscribe();
     let replied = async {
-        let (number, (caller, mut reply)) = (calls.next.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        let number = calls.next.fetch_add(1, Ordering::Relaxed);
+        let (caller, mut reply) = oneshot::channel();
         calls.waiting.lock().insert(number, caller);
         defer! { calls.waiting.lock().remove(&number); }
         let payload = PeerCall { sender: None, request: Some(request) }.encode_to_vec().into();

@@ -143,7 +143,8 @@ impl Backend for Journal {
         if self.local.clock.origin().is_some() {
             // Presences are less precise than letters, but cost nothing.
             let other = self.outlook.borrow().others.get(&of).filter(|other| other.is_active)?.clone();
-            let (clocks, written) = (vitals_of(&other).clocks?, other.written?);
+            let clocks = vitals_of(&other).clocks?;
+            let written = other.written?;
             return Some((clocks, self.started + written.start..self.started + written.end));
         }
         let begun = Instant::now();

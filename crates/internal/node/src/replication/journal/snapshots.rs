@@ -53,7 +53,8 @@ pub(super) fn summary_of(snapshot: Option<&Snapshot>) -> Summary {
 /// Writes snapshots while this member leads. Never returns.
 pub(super) async fn run_writer(journal: Arc<Journal>) {
     let Local { settings, environment, metrics, .. } = &*journal.local;
-    let (mut outlook, mut failures) = (journal.outlook.subscribe(), 0);
+    let mut outlook = journal.outlook.subscribe();
+    let mut failures = 0;
     // The sender lives as long as `journal`.
     while outlook.changed().await.is_ok() {
         let previous = outlook.borrow_and_update().snapshot.clone();
@@ -96,10 +97,12 @@ fn is_due(local: &Local, last: Summary) -> bool {
 }
 
 async fn write(local: &Local, database: &dyn Database) -> Result<(), JournalError> {
-    let (store, begun) = (local.store.clone(), Instant::now());
+    let store = local.store.clone();
+    let begun = Instant::now();
     let opened = local.environment.workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")));
     let (view, reader) = opened.await.map_err(stopping)??;
-    let (Cursor { place, bytes, .. }, index) = (cursor_of(view.journal_cursor()), view.applied().index);
+    let Cursor { place, bytes, .. } = cursor_of(view.journal_cursor());
+    let index = view.applied().index;
     drop(view);
     let size = reader.remaining_bytes();
     let snapshot =
@@ -147,7 +150,8 @@ pub(super) async fn upload(
         let step = environment.workers.blocking(move || (reader.next_chunk(piece_bytes), reader));
         let (piece, rest) = step.await.map_err(stopping)?;
         let Some(piece) = piece? else { break };
-        let (number, crc) = (written.len() as u32, crc32c::crc32c(&piece));
+        let number = written.len() as u32;
+        let crc = crc32c::crc32c(&piece);
         within(CALL_TIME, database.write_piece(id, number, piece)).await?;
         written.push(crc);
         reader = rest;
@@ -173,7 +177,9 @@ pub(super) async fn publish(database: &dyn Database, snapshot: Snapshot) -> Resu
 /// Loads the newest snapshot whenever the driver needs one. Returns only if this version can't use it.
 pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received>) {
     let Local { settings, metrics, .. } = &*journal.local;
-    let (mut outlook, mut failures, one_at_a_time) = (journal.outlook.subscribe(), 0, Arc::new(Semaphore::new(1)));
+    let mut outlook = journal.outlook.subscribe();
+    let mut failures = 0;
+    let one_at_a_time = Arc::new(Semaphore::new(1));
     loop {
         let needed = outlook.wait_for(|outlook| outlook.needs_snapshot && outlook.snapshot.is_some()).await;
         let Some(snapshot) = needed.ok().and_then(|outlook| outlook.snapshot.clone()) else { return };
@@ -252,7 +258,9 @@ async fn load(
         let needs_bump = summary_of(Some(snapshot)).needs_bump;
         stentor_state::mark_restored(&*engine, local.identity.cluster_id, needs_bump).map_err(failed)?;
     }
-    let (own, other, version) = (local.view(), engine.clone(), local.settings.supported_version);
+    let own = local.view();
+    let other = engine.clone();
+    let version = local.settings.supported_version;
     let compared = local.environment.workers.blocking(move || contradicts(other, version, &own));
     let contradicts = compared.await.map_err(|error| failed(stopping(error)))?.map_err(failed)?;
     received.complete().map_err(failed)?;

@@ -98,7 +98,8 @@ impl Disk {
 
     /// Replaces the log's directory with that of another disk, such as an older [copy](Disk::copy). Keeps the note.
     pub fn replace_directory(&self, other: &Disk) {
-        let (other, names) = (other.copy(), |disk: &Disk| disk::Disk::list(disk).unwrap_or_default());
+        let other = other.copy();
+        let names = |disk: &Disk| disk::Disk::list(disk).unwrap_or_default();
         self.state.lock().unsynced.clear();
         for name in names(self) {
             self.delete(&name);
@@ -149,7 +150,8 @@ fn survivor(versions: &[Sector], random: &mut dyn FnMut() -> u64) -> Sector {
     let nth = below(random, versions.len());
     let mut left = versions[nth];
     if random().is_multiple_of(TORN_INSIDE) {
-        let (earlier, from) = (versions[below(random, nth + 1)], below(random, SECTOR));
+        let earlier = versions[below(random, nth + 1)];
+        let from = below(random, SECTOR);
         left[from..].copy_from_slice(&earlier[from..]);
     }
     left
@@ -181,7 +183,9 @@ mod tests {
     #[test]
     fn crashes_lose_only_unsynced_data() {
         let mut random = numbers();
-        let (mut kept, mut lost, mut torn) = (0, 0, 0);
+        let mut kept = 0;
+        let mut lost = 0;
+        let mut torn = 0;
         for _ in 0..200 {
             let disk = Disk::new();
             let file = disk.create("a").unwrap();

@@ -12,7 +12,7 @@ use http_body_util::BodyExt as _;
 use stentor_grpc::framing;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyInterval};
 use tokio::time::sleep;
 
 use super::verdict::Verdict;
@@ -134,7 +134,7 @@ async fn refusal(layer: &Requests, caller: &Credentials, creates: &[WatchCreateR
 }
 
 /// Returns the range of a watcher. An empty key means the lowest one.
-pub(super) fn range_of(create: &WatchCreateRequest) -> KeyRange {
+pub(super) fn range_of(create: &WatchCreateRequest) -> KeyInterval {
     let key = if create.key.is_empty() { Bytes::from_static(b"\0") } else { create.key.clone() };
-    KeyRange::from_wire(key, create.range_end.clone())
+    KeyInterval::from_wire(key, create.range_end.clone())
 }

@@ -12,7 +12,7 @@ use stentor_client::request::{ReadPoint, WatchBuilder};
 use stentor_client::{Error, ErrorKind, Interruption, WatchItem};
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
-use stentor_proto::{KeyRange, Revision};
+use stentor_proto::{KeyInterval, Revision};
 use stentor_transport::ClientId;
 use stentor_watch::{Feed, FeedItem, PermissionCheck, Source};
 use tokio::sync::{Notify, Semaphore};
@@ -51,12 +51,13 @@ impl CallerSource {
 }
 
 impl Source for CallerSource {
-    fn is_copied(&self, range: &KeyRange) -> bool {
+    fn is_copied(&self, range: &KeyInterval) -> bool {
         self.layer.relay.source().is_copied(range)
     }
 
     fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed> {
-        let (layer, client) = (self.layer.clone(), self.client);
+        let layer = self.layer.clone();
+        let client = self.client;
         Box::new(SourceFeed { layer, client, request, items: None, progress: Arc::default() })
     }
 
@@ -68,8 +69,10 @@ impl Source for CallerSource {
         if self.layer.has_own_users() { u64::MAX } else { self.layer.permissions.version() }
     }
 
-    fn check_permissions(&self, ranges: Vec<KeyRange>) -> PermissionCheck {
-        let (layer, caller, checked) = (self.layer.clone(), self.caller.clone(), self.checked.clone());
+    fn check_permissions(&self, ranges: Vec<KeyInterval>) -> PermissionCheck {
+        let layer = self.layer.clone();
+        let caller = self.caller.clone();
+        let checked = self.checked.clone();
         Box::pin(async move {
             let checking = async {
                 layer.permissions.checked().await;
@@ -173,7 +176,8 @@ fn items(
         loop {
             let mut builder = builder(&relay, &request);
             if permit.is_some() {
-                (builder, has_own_stream) = (builder.backpressure(), true);
+                builder = builder.backpressure();
+                has_own_stream = true;
             }
             let mut watch = match if has_own_stream { builder.own_stream() } else { builder }.await {
                 Ok(watch) => watch,

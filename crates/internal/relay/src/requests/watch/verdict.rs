@@ -1,5 +1,5 @@
 use parking_lot::Mutex;
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyInterval};
 use stentor_watch::Authority;
 
 /// The source's decision about the watcher that is being created.
@@ -22,7 +22,7 @@ impl Authority for Verdict {
         0
     }
 
-    fn check(&self, _: &KeyRange) -> Result<(), EtcdError> {
+    fn check(&self, _: &KeyInterval) -> Result<(), EtcdError> {
         self.0.lock().map_or(Ok(()), Err)
     }
 }

@@ -17,7 +17,7 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
-use stentor_proto::{EtcdError, KeyRange};
+use stentor_proto::{EtcdError, KeyInterval};
 use stentor_state::auth::Request;
 use stentor_state::{Answer, Store};
 
@@ -33,7 +33,7 @@ struct Granted(Vec<Permission>);
 
 impl Granted {
     fn allow(&self, key: &[u8], without: Type) -> bool {
-        let range = |p: &Permission| KeyRange::from_wire(p.key.clone(), p.range_end.clone());
+        let range = |p: &Permission| KeyInterval::from_wire(p.key.clone(), p.range_end.clone());
         self.0.iter().any(|p| p.perm_type() != without && range(p).contains(key))
     }
 
@@ -113,7 +113,7 @@ fn shown(response: Option<Response>, keys: &mut BTreeSet<Bytes>) {
 /// Collects the existing keys in the compares of a transaction, which decide what its answer is.
 fn compared(txn: &TxnRequest, store: &BTreeMap<Bytes, KeyValue>, keys: &mut BTreeSet<Bytes>) {
     for compare in &txn.compare {
-        let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
+        let range = KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone());
         keys.extend(store.keys().filter(|key| range.contains(key)).cloned());
     }
     for op in txn.success.iter().chain(&txn.failure) {
@@ -124,7 +124,7 @@ fn compared(txn: &TxnRequest, store: &BTreeMap<Bytes, KeyValue>, keys: &mut BTre
 }
 
 fn content(store: &Store) -> BTreeMap<Bytes, KeyValue> {
-    let (key, range_end) = KeyRange::all().to_wire();
+    let (key, range_end) = KeyInterval::all().to_wire();
     let range = store.view().range(&RangeRequest { key, range_end, ..Default::default() }).unwrap();
     range.kvs.into_iter().map(|pair| (pair.key.clone(), pair)).collect()
 }

@@ -102,7 +102,9 @@ impl Cluster {
         ];
         let idle = |n| Objects::new(&format!("/registry/type-{n:02}/default/object-"), nodes / 50, 500..=2_000);
         types.extend((0..IDLE_TYPES).map(idle));
-        let (nodes, types, newest) = (nodes as f64, types.into(), Arc::default());
+        let nodes = nodes as f64;
+        let types = types.into();
+        let newest = Arc::default();
         Cluster { nodes, seconds, types, old_events, new_events, first_lease, per_lease, newest }
     }
 
@@ -122,7 +124,8 @@ impl Cluster {
 
     /// Renewals of leases, updates of nodes and pods, and new events per second.
     fn rates(&self) -> [f64; 4] {
-        let (nodes, new_pods) = (self.nodes, self.new_pods());
+        let nodes = self.nodes;
+        let new_pods = self.new_pods();
         [nodes / LEASE_RENEWAL, nodes / NODE_STATUS, new_pods * WRITES_PER_POD, new_pods * EVENTS_PER_POD]
     }
 
@@ -130,7 +133,8 @@ impl Cluster {
     /// following functions.
     fn writes(&self, order: impl IntoIterator<Item = (usize, u64)>) -> (Work, u64) {
         let (order, types): (Arc<[_]>, _) = (order.into_iter().collect(), Arc::clone(&self.types));
-        let (count, shared) = (order.len() as u64, (Arc::clone(&order), Arc::clone(&types), Arc::clone(&self.newest)));
+        let count = order.len() as u64;
+        let shared = (Arc::clone(&order), Arc::clone(&types), Arc::clone(&self.newest));
         let work = Work::new("KV/Txn", move |turn| {
             let (of, index) = order[turn.number as usize];
             types[of].write(index, turn.start)
@@ -175,9 +179,11 @@ impl Cluster {
     /// Lists, counts, and reads of the current revision.
     fn lists(&self) -> (Work, u64) {
         let from = |keys: &Keys, first| RangeRequest { key: keys.get(first), ..keys.all() };
-        let (mut counts, mut pages) = (Vec::new(), Vec::new());
+        let mut counts = Vec::new();
+        let mut pages = Vec::new();
         for of in (0..self.types.len()).filter(|of| *of != EVENTS) {
-            let (keys, count) = (&self.types[of].keys, self.existing(of));
+            let keys = &self.types[of].keys;
+            let count = self.existing(of);
             let range = RangeRequest { count_only: true, ..from(keys, 0) };
             counts.push(Read { range, pinned: false, count: Some(count) });
             for first in (0..count).step_by(PAGE as usize) {
@@ -203,7 +209,9 @@ impl Cluster {
             reads[(number * each / each.min(totals[kind]) % each) as usize].clone()
         };
         let reads: Arc<[Read]> = interleaved(&totals).into_iter().map(read).collect();
-        let (count, expected, newest) = (reads.len() as u64, Arc::clone(&reads), Arc::clone(&self.newest));
+        let count = reads.len() as u64;
+        let expected = Arc::clone(&reads);
+        let newest = Arc::clone(&self.newest);
         let range = move |turn: Turn| {
             let Read { range, pinned, .. } = reads[turn.number as usize].clone();
             RangeRequest { revision: if pinned { newest.load(Ordering::Relaxed) } else { 0 }, ..range }
@@ -213,8 +221,10 @@ impl Cluster {
 
     /// Requests progress, compacts the history, and ends the leases of old events, at fixed times.
     async fn maintain(&self, streams: &mut Streams) -> Result<()> {
-        let (compact, revoke) = (streams.call("KV/Compact")?, streams.call("Lease/LeaseRevoke")?);
-        let (start, compactable) = (Instant::now(), self.newest());
+        let compact = streams.call("KV/Compact")?;
+        let revoke = streams.call("Lease/LeaseRevoke")?;
+        let start = Instant::now();
+        let compactable = self.newest();
         // No run is longer than the interval between two compactions.
         let counts = [times(1.0 / PROGRESS.as_secs_f64(), self.seconds), 1, self.old_events / self.per_lease];
         for (kind, number) in interleaved(&counts) {
@@ -280,7 +290,9 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     let (done, used) = target.measure(requests).await?;
     let unanswered = streams.unanswered().await;
 
-    let (mut figures, mut sum, seen) = (Figures::default(), Done::default(), streams.seen());
+    let mut figures = Figures::default();
+    let mut sum = Done::default();
+    let seen = streams.seen();
     figures.usage(&used);
     for (name, done) in ["write", "get", "list"].into_iter().zip(&done) {
         figures.percentiles(name, &done.latency);

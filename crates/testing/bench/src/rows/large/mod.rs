@@ -130,7 +130,8 @@ impl Options {
         }
         let directory = std::env::temp_dir();
         let space = rustix::fs::statvfs(&directory)?;
-        let (free, needed) = (space.f_bavail as f64 * space.f_frsize as f64 / 1e9, self.disk_needed() / 1e9);
+        let free = space.f_bavail as f64 * space.f_frsize as f64 / 1e9;
+        let needed = self.disk_needed() / 1e9;
         ensure!(
             free >= needed,
             "this needs {needed:.1} GB in {}, where {free:.1} GB are free: choose fewer --keys, or another TMPDIR",
@@ -147,7 +148,8 @@ impl Options {
         let load = swap_clients.map_or(format!("--swap-rate {swap_rate}"), |count| format!("--swap-clients {count}"));
         let swaps =
             format!(" {load} --swap-seconds {swap_seconds} --watchers {watchers} --pause-seconds {pause_seconds}");
-        let (steps, swaps) = (steps.collect::<String>(), if self.includes(Step::Swaps) { &swaps } else { "" });
+        let steps = steps.collect::<String>();
+        let swaps = if self.includes(Step::Swaps) { &swaps } else { "" };
         format!("cargo xtask bench large {steps}--keys {} --value-bytes {value_bytes}{swaps}", keys.join(","))
     }
 }

@@ -131,11 +131,13 @@ async fn check_hash(member: &Target, (revision, wanted): (i64, u32)) -> Result<(
 
 /// Returns how long it takes to copy the data directory and sync the copy.
 async fn copy(store: &Store) -> Result<Duration> {
-    let (server, copy) = (store.target.server()?, tempfile::tempdir()?);
+    let server = store.target.server()?;
+    let copy = tempfile::tempdir()?;
     // Pause the server, so that its files don't change during the copy.
     server.signal(Signal::STOP)?;
     forget(store)?;
-    let (mut command, start) = (Command::new("cp"), Instant::now());
+    let mut command = Command::new("cp");
+    let start = Instant::now();
     command.args(["-R", "--reflink=never"]).arg(server.data_dir()).arg(copy.path());
     ensure!(Tool(command.spawn()?).succeeds().await?, "cannot copy the data directory");
     account::sync_file_system(copy.path())?;
@@ -146,7 +148,8 @@ async fn copy(store: &Store) -> Result<Duration> {
 
 /// Changes the membership. A server refuses that until its members have been in sync for a while.
 async fn change<R: Message + Default>(store: &Store, method: &str, request: impl Message) -> Result<R> {
-    let (call, start) = (Call::connect(store.target.endpoint(), method).await?, Instant::now());
+    let call = Call::connect(store.target.endpoint(), method).await?;
+    let start = Instant::now();
     loop {
         match call.send(&request).await {
             Err(_) if start.elapsed() < TIMEOUT => sleep(Duration::from_millis(100)).await,
@@ -157,7 +160,8 @@ async fn change<R: Message + Default>(store: &Store, method: &str, request: impl
 
 /// Adds a learner, and removes it after comparing its keys.
 async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs: &mut Costs) -> Result<()> {
-    let (leader, peer) = (store.target.server()?, Peer::alone("new", &free_url()));
+    let leader = store.target.server()?;
+    let peer = Peer::alone("new", &free_url());
     let add = MemberAddRequest { peer_ur_ls: vec![peer.url.clone()], is_learner: true };
     let added: MemberAddResponse = change(store, "Cluster/MemberAdd", add).await?;
     let id = added.member.context("no member was added")?.id;
@@ -165,7 +169,8 @@ async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs:
     let mut server = Server::new(&leader.binary, &[QUOTA, "--initial-cluster-state=existing"])?;
     server.peer = Some(Peer { cluster, ..peer });
     forget(store)?;
-    let (writers, before) = (puts(store).await?, store.target.resident()?);
+    let writers = puts(store).await?;
+    let before = store.target.resident()?;
     server.spawn()?;
     let member = Target::of_servers(vec![server])?;
     let joined = with_peak(&store.target, timed(store.serving(&member, hash.0, true)));
@@ -187,7 +192,8 @@ async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs:
 async fn first_bytes(store: &Store) -> Result<()> {
     let (response, mut sender) = Call::connect(store.target.endpoint(), "Maintenance/Snapshot").await?.open().await?;
     sender.send_data(framed(&()), true)?;
-    let (mut body, mut received) = (Body::accept(response).await?, 0);
+    let mut body = Body::accept(response).await?;
+    let mut received = 0;
     while received < FIRST_BYTES
         && let Some(bytes) = body.next().await?
     {
@@ -204,7 +210,8 @@ async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs
     forget(store)?;
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("snapshot").display().to_string();
-    let (writers, before) = (puts(store).await?, store.target.resident()?);
+    let writers = puts(store).await?;
+    let before = store.target.resident()?;
     let save = ["snapshot", "save", &file];
     let (puts, (((), took), peak)) = writers.during(with_peak(&store.target, timed(store.ctl(&save)))).await?;
     let bytes = std::fs::metadata(&file)?.len() as f64;
@@ -238,7 +245,9 @@ async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs
 
 /// Kills the server repeatedly during writes, so that at least one kill comes long after a checkpoint of the index.
 async fn restart(store: &mut Store, costs: &mut Costs) -> Result<()> {
-    let (order, mut slowest, mut revision) = (shuffled(0..store.end), Duration::ZERO, 0);
+    let order = shuffled(0..store.end);
+    let mut slowest = Duration::ZERO;
+    let mut revision = 0;
     for part in order.chunks(order.len() / (4 * KILLS)).take(store.size.or_tiny(KILLS, 1)) {
         store.put(part).await?;
         revision = kill_during_swaps(store).await?;
@@ -310,7 +319,8 @@ async fn delete_first_keys(store: &Store) -> Result<bool> {
 async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Result<()> {
     store.rest().await?;
     store.first = store.end / 2;
-    let (writers, before) = (puts(store).await?, store.target.resident()?);
+    let writers = puts(store).await?;
+    let before = store.target.resident()?;
     let delete = async {
         let result = timed(delete_first_keys(store)).await?;
         // Writes may also stall after the response.

@@ -66,18 +66,23 @@ impl Store {
 
     /// Writes the missing objects in random order until there are `keys`, and waits for the server's background work.
     pub(super) async fn grow(&mut self, keys: u64) -> Result<()> {
-        let (start, missing) = (Instant::now(), shuffled((0..self.first).chain(self.end..keys)));
+        let start = Instant::now();
+        let missing = shuffled((0..self.first).chain(self.end..keys));
         self.put(&missing).await?;
         eprintln!("wrote {} keys in {:.1?}", missing.len(), start.elapsed());
-        (self.first, self.end) = (0, keys);
+        self.first = 0;
+        self.end = keys;
         self.rest().await?;
         self.check_keys().await.map(drop)
     }
 
     /// Puts the objects with these distinct indexes.
     pub(super) async fn put(&self, indexes: &[u64]) -> Result<()> {
-        let (indexes, objects, each) = (Arc::<[u64]>::from(indexes), Arc::clone(&self.objects), self.puts_per_load);
-        let (turns, written) = (indexes.len().div_ceil(each), (Arc::clone(&indexes), Arc::clone(&objects)));
+        let indexes = Arc::<[u64]>::from(indexes);
+        let objects = Arc::clone(&self.objects);
+        let each = self.puts_per_load;
+        let turns = indexes.len().div_ceil(each);
+        let written = (Arc::clone(&indexes), Arc::clone(&objects));
         let of_turn = move |turn: Turn, total: usize| {
             let first = turn.number as usize * each;
             first..total.min(first + each)
@@ -99,7 +104,9 @@ impl Store {
 
     /// Returns compare-and-swaps of random objects. `succeeded` gets the turn and the revision of each one.
     pub(super) fn swaps(&self, succeeded: impl Fn(Turn, i64) + Send + Sync + 'static) -> Work {
-        let (objects, written, end) = (Arc::clone(&self.objects), Arc::clone(&self.objects), self.end);
+        let objects = Arc::clone(&self.objects);
+        let written = Arc::clone(&self.objects);
+        let end = self.end;
         Work::new("KV/Txn", move |turn| objects.write(pseudo_random(turn.number) % end, turn.start)).checked(
             move |turn, answer| {
                 if answer.succeeded {
@@ -123,7 +130,8 @@ impl Store {
 
     /// Checks the number of objects, and returns the current revision.
     pub(super) async fn check_keys(&self) -> Result<i64> {
-        let (answer, wanted) = (self.count(&self.target, false).await?, self.end - self.first);
+        let answer = self.count(&self.target, false).await?;
+        let wanted = self.end - self.first;
         ensure!(answer.count == wanted, "the store has {} keys, not {wanted}", answer.count);
         Ok(answer.revision)
     }
@@ -170,7 +178,8 @@ impl Store {
         let mut command = Command::new(&self.ctl);
         command.arg(format!("--endpoints={}", self.target.endpoint().address)).args(arguments);
         let mut tool = Tool(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors.try_clone()?).spawn()?);
-        let (is_success, mut text) = (tool.succeeds().await?, String::new());
+        let is_success = tool.succeeds().await?;
+        let mut text = String::new();
         errors.rewind()?;
         errors.read_to_string(&mut text)?;
         ensure!(is_success, "stentorctl {} has failed: {text}", arguments.join(" "));

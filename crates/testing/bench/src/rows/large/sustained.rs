@@ -132,10 +132,12 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
     let largest_lag = Cell::<Duration>::default();
     let recovery = Cell::default();
 
-    let (period, start) = (options.period(), Instant::now());
+    let period = options.period();
+    let start = Instant::now();
     let periods = async {
         // The revisions at the start of the previous period and of this one.
-        let (mut previous, mut newest) = (compacted, compacted);
+        let mut previous = compacted;
+        let mut newest = compacted;
         // The start of the oldest unfinished compaction.
         let mut unfinished = None;
         for number in 1..=Duration::from_secs(options.swap_seconds.into()).div_duration_f64(period).round() as u32 {
@@ -157,7 +159,8 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
             };
             let ((lag, peak), used) = store.target.measure(with_peak(&store.target, compaction)).await?;
             let latency = std::mem::take(&mut swaps().latency);
-            (previous, newest) = (newest, newest.max(acknowledged()));
+            previous = newest;
+            newest = newest.max(acknowledged());
 
             let mut figures = Figures::default();
             figures.push("until", Unit::Seconds, (end - start).as_secs_f64());
@@ -199,8 +202,10 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
     paused.pause(false);
 
     let highest = |periods: &[Figures], name| periods.iter().filter_map(|period| period.get(name)).fold(0.0, f64::max);
-    let (periods, figures) = (&report.periods[..], &mut report.swaps);
-    let (rates, third) = (periods.iter().filter_map(|period| period.get(RATE)), periods.len() / 3);
+    let periods = &report.periods[..];
+    let figures = &mut report.swaps;
+    let rates = periods.iter().filter_map(|period| period.get(RATE));
+    let third = periods.len() / 3;
     let (earlier, last) = periods.split_at(periods.len() - third);
     figures.push(RATE, Unit::PerSecond, done.rate());
     if let Pace::Bursts(wanted) = pace {

@@ -77,7 +77,7 @@ const SETUP: Setup = Setup {
         "--snapshot-catchup-entries=100",
         "--watch-progress-notify-interval=300ms",
         // The default depends on the machine.
-        "--stentor-max-buffer-bytes=256MiB",
+        "--max-buffer-bytes=256MiB",
     ],
     has_tls: true,
     open_files: Some(OPEN_FILES),
@@ -122,14 +122,18 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
     let mut rng = StdRng::seed_from_u64(options.seed);
     let until = Instant::now() + Duration::from_secs(options.seconds);
     let periods = if options.is_short() { BRIEF } else { LONG };
-    let (mut left, mut made, mut violations) = (Vec::new(), 0, Vec::new());
+    let mut left = Vec::new();
+    let mut made = 0;
+    let mut violations = Vec::new();
     let is_over =
         |made, violations: &[String]| made >= attacks.len() && (!violations.is_empty() || Instant::now() >= until);
     while !is_over(made, &violations) {
         let directory = tempfile::tempdir().context("cannot create a directory")?;
         let mut testbed = Testbed::new(options, &SETUP, directory.path())?;
         let mut attacked = AttackedCluster::start(options, &mut testbed, periods, rng.random()).await?;
-        let (mut names, violations_before, mut has_recovered) = (Vec::new(), violations.len(), true);
+        let mut names = Vec::new();
+        let violations_before = violations.len();
+        let mut has_recovered = true;
         while has_recovered && !is_over(made, &violations) {
             if left.is_empty() {
                 left = attacks.to_vec();
@@ -219,10 +223,12 @@ impl AttackedCluster<'_> {
     async fn run_attack(&mut self, attack: &'static Attack, max_slowdown: u32) -> Result<Outcome> {
         let limits = self.current_baseline().await.map(|baseline| baseline * max_slowdown);
         let targets = self.targets().await?;
-        let (done, begun) = (targets.done.clone(), Instant::now());
+        let done = targets.done.clone();
+        let begun = Instant::now();
         let logs_before = self.log_sizes()?;
         let mut attacker = Attacker::start(attack, targets)?;
-        let (mut memory, mut violations) = (0, Vec::new());
+        let mut memory = 0;
+        let mut violations = Vec::new();
         // A full disk needs its time in any run.
         let lasts = if attack.needs_disk { LONG.attack } else { self.periods.attack };
         while begun.elapsed() < lasts && !attacker.has_ended() {

@@ -49,7 +49,8 @@ impl SteadyClient {
         let mut steady = SteadyClient { samples: Arc::default(), is_over: Arc::default(), tasks: JoinSet::new() };
         for number in 0..TASKS {
             let clients = endpoints.iter().map(|endpoint| Client::lazy(endpoint)).collect::<Result<_>>()?;
-            let (samples, is_over) = (steady.samples.clone(), steady.is_over.clone());
+            let samples = steady.samples.clone();
+            let is_over = steady.is_over.clone();
             steady.tasks.spawn(work(shared.clone(), clients, number, samples, is_over));
         }
         Ok(steady)

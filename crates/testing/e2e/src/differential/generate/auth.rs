@@ -72,7 +72,8 @@ impl Generator {
     /// Returns the next step towards enabled authentication, or a refused attempt.
     fn towards_enabled(&mut self) -> AuthRequest {
         let accounts = &self.world.accounts;
-        let (exists, is_administrator) = (accounts.password(ROOT).is_some(), accounts.is_administrator(ROOT));
+        let exists = accounts.password(ROOT).is_some();
+        let is_administrator = accounts.is_administrator(ROOT);
         if exists && self.chance(25) {
             AuthRequest::UserDelete(AuthUserDeleteRequest { name: ROOT.into() })
         } else if self.chance(20) {
@@ -82,7 +83,8 @@ impl Generator {
         } else if exists {
             AuthRequest::UserGrantRole(AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() })
         } else {
-            let (name, password) = (ROOT.into(), PASSWORDS[0].into());
+            let name = ROOT.into();
+            let password = PASSWORDS[0].into();
             AuthRequest::UserAdd(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() })
         }
     }
@@ -98,7 +100,8 @@ impl Generator {
             31..34 => AuthRequest::UserList,
             34..37 => AuthRequest::UserDelete(AuthUserDeleteRequest { name: self.user() }),
             37..40 => {
-                let (name, password) = (self.user(), self.password());
+                let name = self.user();
+                let password = self.password();
                 let change = AuthUserChangePasswordRequest { name, password, ..Default::default() };
                 AuthRequest::UserChangePassword(change)
             }

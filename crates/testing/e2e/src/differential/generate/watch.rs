@@ -32,7 +32,8 @@ impl Generator {
     }
 
     fn start(&mut self) -> i64 {
-        let (revision, compacted) = (self.world.revision, self.world.compacted);
+        let revision = self.world.revision;
+        let compacted = self.world.compacted;
         let start = match self.rng.random_range(0..100) {
             0..35 => 0,
             35..60 => self.rng.random_range(compacted.clamp(1, revision)..=revision),

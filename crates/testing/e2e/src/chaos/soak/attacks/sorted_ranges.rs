@@ -18,7 +18,8 @@ const CONCURRENCY: usize = 250;
 pub(super) async fn run(targets: Targets) -> Result<()> {
     let attack = |target: Target, done: Done| async move {
         let client = Client::lazy(&target.endpoint)?;
-        let (mut reads, mut timer) = (JoinSet::new(), interval(INTERVAL));
+        let mut reads = JoinSet::new();
+        let mut timer = interval(INTERVAL);
         loop {
             timer.tick().await;
             while reads.try_join_next().is_some() {}

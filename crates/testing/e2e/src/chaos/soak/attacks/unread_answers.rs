@@ -25,7 +25,8 @@ pub(super) async fn run(targets: Targets) -> Result<()> {
     let attack = |target: Target, done: Done| {
         let transaction = transaction.clone();
         async move {
-            let (mut connection, mut unread) = (Connection::open(target.address()?).await?, Vec::new());
+            let mut connection = Connection::open(target.address()?).await?;
+            let mut unread = Vec::new();
             for _ in 0..CALLS {
                 // The relay may end calls, or close the connection.
                 unread.push(connection.call_unread("/etcdserverpb.KV/Txn", &transaction).await);
