@@ -65,7 +65,7 @@ impl Tools {
 
 fn npm() -> Command {
     let mut command = Command::new("npm");
-    command.current_dir(machine::workspace_root().join("crates/internal/console"));
+    command.current_dir(machine::workspace_root().join("crates/server/console"));
     command
 }
 

@@ -18,38 +18,17 @@ struct Layer {
 /// The layers of the crates, as described in docs/design/architecture.md.
 const LAYERS: &[Layer] = &[
     Layer { package: "stentor-proto", default_features: true, never: &["tonic", "tokio", "librocksdb-sys"] },
-    Layer { package: "stentor-failpoints", default_features: true, never: &["tokio", "tracing", "stentor-proto"] },
-    Layer { package: "stentor-invariants", default_features: true, never: &["tokio", "stentor-proto"] },
-    Layer { package: "stentor-grpc", default_features: true, never: &["tokio", "tonic", "stentor-proto"] },
-    Layer { package: "stentor-json", default_features: true, never: &["tokio", "http"] },
-    Layer { package: "stentor-faultnet", default_features: true, never: &["tonic", "stentor-proto"] },
     Layer {
-        package: "stentor-dataplane",
+        package: "stentor-kv-watch",
         default_features: true,
         never: &["librocksdb-sys", "stentor-relay", "stentor-server"],
     },
-    Layer { package: "stentor-metrics", default_features: true, never: &["tokio", "stentor-proto"] },
     Layer { package: "stentor-mvcc", default_features: true, never: &["tonic", "tokio", "hyper", "stentor-state"] },
     Layer { package: "stentor-mvcc", default_features: false, never: &["librocksdb-sys"] },
     Layer { package: "stentor-state", default_features: true, never: &["tonic", "tokio", "hyper"] },
     Layer { package: "stentor-state", default_features: false, never: &["librocksdb-sys"] },
-    Layer {
-        package: "stentor-etcd-snapshot",
-        default_features: true,
-        never: &["librocksdb-sys", "tonic", "tokio", "stentor-node"],
-    },
-    Layer {
-        package: "stentor-history",
-        default_features: true,
-        never: &["tonic", "tokio", "librocksdb-sys", "stentor-state", "stentor-watch"],
-    },
-    Layer {
-        package: "stentor-watch",
-        default_features: true,
-        never: &["tonic", "hyper", "librocksdb-sys", "stentor-state"],
-    },
-    Layer { package: "stentor-store", default_features: true, never: &["tonic", "tokio", "stentor-state"] },
-    Layer { package: "stentor-store", default_features: false, never: &["librocksdb-sys"] },
+    Layer { package: "stentor-watch", default_features: true, never: &["tonic", "tokio", "stentor-state"] },
+    Layer { package: "stentor-watch", default_features: false, never: &["librocksdb-sys"] },
     Layer {
         package: "stentor-raft",
         default_features: true,
@@ -58,14 +37,8 @@ const LAYERS: &[Layer] = &[
     Layer {
         package: "stentor-transport",
         default_features: true,
-        never: &["librocksdb-sys", "stentor-mvcc", "stentor-watch", "stentor-proto", "aws-lc-sys"],
+        never: &["librocksdb-sys", "stentor-mvcc", "stentor-watch", "aws-lc-sys"],
     },
-    Layer {
-        package: "stentor-gateway",
-        default_features: true,
-        never: &["librocksdb-sys", "stentor-node", "stentor-mvcc", "stentor-watch", "aws-lc-sys"],
-    },
-    Layer { package: "stentor-console", default_features: true, never: &["tonic", "stentor-proto", "stentor-gateway"] },
     Layer {
         package: "stentor-node",
         default_features: true,
@@ -73,20 +46,18 @@ const LAYERS: &[Layer] = &[
     },
     Layer { package: "stentor-journal", default_features: true, never: &["tonic", "stentor-proto", "tokio-postgres"] },
     Layer {
-        package: "stentor-postgres",
-        default_features: true,
-        never: &["tonic", "stentor-mvcc", "stentor-node", "tokio-postgres/runtime"],
-    },
-    Layer {
         package: "stentor-relay",
         default_features: true,
         never: &["librocksdb-sys", "stentor-server", "clap", "aws-lc-sys"],
     },
-    Layer { package: "stentor-server", default_features: true, never: &["stentor-store"] },
+    Layer {
+        package: "stentor-server",
+        default_features: true,
+        never: &["stentor-watch/store", "stentor-node/simulation", "tokio-postgres/runtime"],
+    },
     // In-process tests need neither the storage engine nor TLS.
     Layer { package: "stentor-server", default_features: false, never: &["librocksdb-sys", "aws-lc-sys"] },
     Layer { package: "stentor-client", default_features: true, never: STORE },
-    Layer { package: "stentor-discovery", default_features: true, never: STORE },
     Layer { package: "stentor-checks", default_features: true, never: STORE },
     Layer { package: "stentor-simulation", default_features: true, never: &["librocksdb-sys"] },
     // Converts snapshots, which needs the store's formats but no store.

@@ -10,7 +10,7 @@ use crate::args::Args;
 use crate::{cargo, machine};
 
 /// Published crates. RocksDB is excluded: the testkit contains a complete server.
-const PACKAGES: [&str; 4] = ["stentor-client", "stentor-discovery", "stentor-cli", "stentor-testkit"];
+const PACKAGES: [&str; 3] = ["stentor-client", "stentor-cli", "stentor-testkit"];
 /// Enables every client feature except aws-lc, which `stentor-cli` adds.
 const FEATURES: &str = "--features=stentor-client/raw,stentor-client/tls-ring,stentor-client/tls-native-roots,\
                         stentor-client/tls-webpki-roots,stentor-client/rustls-0_23,stentor-client/dangerous,\

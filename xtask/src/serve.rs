@@ -78,14 +78,16 @@ fn build_server(mut progress: Progress) -> Result<PathBuf> {
 fn link_server() -> Result<Programs> {
     let mut command = command("rustc");
     command.args(["--package=stentor-server", "--bin=stentor"]);
+    // Every allocation runs code that is compiled with `main`, so this small crate is optimised, unlike its library.
+    let mut flags = vec!["--", "-Copt-level=2"];
     // Unoptimised generic code has many identical functions, a tenth of the program. Only lld merges them, and Rust
     // uses it only on this target, if it has its own copy.
     let libraries = machine::capture(Command::new("rustc").args(["--print", "target-libdir"]))?;
     let has_lld = PathBuf::from(libraries.trim()).join("../bin/gcc-ld/ld.lld").exists();
     if has_lld && cfg!(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu")) {
-        return cargo::programs_with(&mut command, &["--", "-Clink-arg=-Wl,--icf=all"]);
+        flags.push("-Clink-arg=-Wl,--icf=all");
     }
-    cargo::programs_of(&mut command)
+    cargo::programs_with(&mut command, &flags)
 }
 
 fn build(selection: &[&str]) -> Result<Programs> {

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
-use std::path::Path;
 
 /// Makes an argument or a variable of bytes. On Windows, they must be UTF-8.
 pub(crate) fn string(bytes: Vec<u8>) -> io::Result<OsString> {
@@ -19,9 +18,4 @@ pub(crate) fn stdout() -> io::Result<File> {
     return std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned().map(File::from);
     #[cfg(windows)]
     return std::os::windows::io::AsHandle::as_handle(&io::stdout()).try_clone_to_owned().map(File::from);
-}
-
-/// Makes the names in a directory durable. Does nothing on Windows, where a directory can't be opened like a file.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
 }

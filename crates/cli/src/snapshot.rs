@@ -6,10 +6,10 @@
 use std::io::{self, Read};
 
 use sha2::{Digest as _, Sha256};
-use stentor_etcd_snapshot::is_bbolt;
 pub use stentor_proto::snapshot::MAGIC;
 use stentor_proto::snapshot::read_header;
 use stentor_proto::storagepb::SnapshotHeader;
+use stentor_state::etcd_snapshot::is_bbolt;
 
 const HASH: u64 = 32;
 const BLOCK: u64 = 512;

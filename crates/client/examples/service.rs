@@ -5,7 +5,7 @@
 //! cargo run -p stentor-client --example service -- 127.0.0.1:2379 two 10.0.0.2:80
 //! ```
 //!
-//! To connect gRPC clients to the instances, use the crate `stentor-discovery`.
+//! To connect gRPC clients to the instances, use the feature `discovery`.
 
 use std::time::Duration;
 

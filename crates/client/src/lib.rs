@@ -164,6 +164,8 @@ mod client;
 mod cluster;
 pub mod controller;
 mod coordination;
+#[cfg(feature = "discovery")]
+pub mod discovery;
 mod endpoint;
 mod error;
 // Public only as the error type of `raw`.

@@ -1,5 +1,5 @@
-use stentor_invariants::bug;
 use stentor_proto::EtcdError;
+use stentor_proto::bug;
 
 use crate::ChangeId;
 use crate::engine::EngineError;
@@ -59,7 +59,7 @@ impl Error {
         Error::Record { at, cause: cause.to_string() }
     }
 
-    /// Reports a violated invariant with [`bug!`](stentor_invariants::bug). Returns the error that ends the operation.
+    /// Reports a violated invariant with [`bug!`](stentor_proto::bug). Returns the error that ends the operation.
     ///
     /// # Panics
     /// In debug builds.

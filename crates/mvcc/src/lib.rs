@@ -10,7 +10,7 @@
 //! key of 42 bytes.
 //!
 //! It runs no background threads: the caller reclaims compacted space with [`Store::compact_step`]. The crate
-//! `stentor-store` does that for you, and adds watches and a simpler interface.
+//! `stentor-watch` does that for you, and adds watches and a simpler interface.
 //!
 //! To this crate, a lease is only a number attached to keys. Applications can keep their own data in the same store,
 //! such as a table of leases, and change it in the same atomic batches: see [`Extension`] and [`Store::write`].
@@ -36,7 +36,7 @@
 //! ```
 
 pub mod engine; // Ordered bytes in RocksDB or in memory.
-mod history; // The changes in order, on disk.
+pub mod history; // The changes in order, on disk.
 pub mod key_index; // The changes of each key, in memory.
 
 mod read; // Views and ranges.

@@ -4,22 +4,15 @@
 //! `cargo xtask proto` generates the messages from `proto/`. They are checked in, so building this crate needs no
 //! protoc. Without features the crate doesn't depend on a gRPC library.
 //!
-//! The feature `internal` is only for the other crates of Stentor. What it adds is not part of the public API, and may
-//! change in any release.
+//! All other features and all hidden items are only for the crates of Stentor. They are not part of the public API, and
+//! may change in any release.
 
 // Show required features on docs.rs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod debug;
-#[cfg(feature = "internal")]
-#[doc(hidden)]
-pub mod durable;
 mod duration;
 mod error;
 pub mod kv;
-#[cfg(feature = "internal")]
-#[doc(hidden)]
-pub mod log_entry;
 mod position;
 mod range;
 mod revision;
@@ -28,12 +21,34 @@ mod secret;
 #[doc(hidden)]
 pub mod serialize;
 mod size;
+
+// The parts of the protocol that only Stentor needs.
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod grpc;
+#[cfg(feature = "json")]
+#[doc(hidden)]
+pub mod json;
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod log_entry;
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod snapshot;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod tls;
+
+// Needed by layers that have only this crate in common.
+mod debug;
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod durable;
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod failpoints;
+#[doc(hidden)]
+pub mod invariants;
 
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{Code, EtcdError};

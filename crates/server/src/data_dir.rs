@@ -282,7 +282,8 @@ fn lock(path: &Path) -> io::Result<File> {
 
 /// Returns whether an entry of a data directory or a log directory belongs to the server, and may hold secrets.
 pub(crate) fn holds_data(name: &str) -> bool {
-    [LOG, SNAPSHOT, TAKEN, RESTORING, history::HISTORY, salvage::WORK, OWN_DIRECTORY].contains(&name)
+    [LOG, SNAPSHOT, TAKEN, RESTORING, history::HISTORY, history::SET_ASIDE, salvage::WORK, OWN_DIRECTORY]
+        .contains(&name)
         || name.starts_with(aside::PREFIX)
         || stores::is_part(name)
         || stentor_raft::log::is_log_file(name)

@@ -107,7 +107,11 @@ mod relay;
 // A member: services, health checks and connections.
 #[doc(hidden)]
 pub mod audit;
+#[doc(hidden)]
+pub mod console;
 mod coordination;
+#[doc(hidden)]
+pub mod gateway;
 #[doc(hidden)]
 pub mod http;
 #[doc(hidden)]

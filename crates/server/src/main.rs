@@ -2,10 +2,12 @@
 
 use std::process::ExitCode;
 
-#[cfg(feature = "jemalloc")]
-use stentor_allocator as _;
 use stentor_server::config::{self, Command};
 use stentor_server::{check, demo, process};
+
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     let command = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {

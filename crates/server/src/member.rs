@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::{any, get};
 use futures::future::{BoxFuture, FutureExt};
-use stentor_dataplane::{WatchService, interceptor, wake_streams};
+use stentor_kv_watch::{WatchService, interceptor, wake_streams};
 use stentor_node::journal::Attached;
 use stentor_node::{
     Consistency, Environment, Integrity, Joined, Node, Received, Running, StartError, Storage, Workers, peer_service,
@@ -167,9 +167,9 @@ impl Member {
         let interceptor = interceptor(&node, config.learner_serves, metrics.clients.clone());
         // The redirect is relative, so that it also works behind a proxy that adds a path.
         let with_root = |console: Router| console.route("/", get(|| async { Redirect::temporary("ui/") }));
-        let console = config.console.map(stentor_console::router).map(with_root).unwrap_or_default();
+        let console = config.console.map(crate::console::router).map(with_root).unwrap_or_default();
         let gateway = match config.serves_json {
-            true => stentor_gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
+            true => crate::gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
             false => Router::new(),
         };
         let peers = peer_service(node.clone(), received, stop.clone());

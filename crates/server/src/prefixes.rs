@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stentor_history::{Breakdown, Error, Precision, usage};
+use stentor_mvcc::history::{Breakdown, Error, Precision, usage};
 use stentor_node::Local;
 use stentor_proto::Revision;
 use stentor_proto::peerpb::WatchedRanges;
@@ -43,7 +43,7 @@ pub(crate) struct Measurement {
 
 /// Counts the watchers of this member below a prefix. Blocks.
 pub(crate) fn watched(local: &Local, streams: &impl Streams, prefix: &[u8]) -> WatchedRanges {
-    stentor_history::watched(&local.view(), prefix, |visit| {
+    stentor_mvcc::history::watched(&local.view(), prefix, |visit| {
         for stream in streams.streams() {
             stream.watchers(&mut |watcher| visit(&watcher.range));
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::middleware::map_response;
-use stentor_dataplane::{KvService, WatchService, hold_share};
+use stentor_kv_watch::{KvService, WatchService, hold_share};
 use stentor_node::Node;
 use stentor_proto::FILE_DESCRIPTORS;
 use stentor_proto::etcdserverpb::auth_server::AuthServer;
@@ -95,9 +95,9 @@ pub(crate) fn routes(
 #[cfg(test)]
 mod tests {
     use http::Request;
-    use stentor_grpc::methods::METHODS;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_node::{Environment, Workers};
+    use stentor_proto::grpc::methods::METHODS;
     use tonic::body::Body;
     use tower::ServiceExt as _;
 

@@ -5,7 +5,7 @@
 //! its cursors. Missed events are read again, from recent commits in memory or from history on disk. If compaction has
 //! removed them, the watcher is cancelled with the compacted revision.
 //!
-//! To watch keys in your own program, use the crate `stentor-store`, which is built on this one.
+//! To watch keys in your own program, use [`store::WatchableStore`]. The rest is for those who serve watches to others:
 //!
 //! - [`Hub`]: observes a store, keeps its recent commits, and wakes the streams that a commit concerns.
 //! - [`WatchStream`]: the watchers of one client. A state machine: requests go in, responses come out.
@@ -31,6 +31,9 @@
 //! assert!(stream.next_response().is_none());
 //! # Ok::<(), stentor_mvcc::Error>(())
 //! ```
+
+#[cfg(feature = "store")]
+pub mod store;
 
 mod catch_up; // How an unsynced watcher finds what it has missed.
 mod history; // Where events come from: chunks of history, on disk and in memory.
@@ -60,6 +63,10 @@ pub use stream::{
 };
 
 /// Runs the example of the README as a test.
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "rocksdb"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+// Lets a test include the example.
+#[cfg(all(test, feature = "rocksdb"))]
+extern crate self as stentor_watch;

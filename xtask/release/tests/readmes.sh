@@ -16,7 +16,7 @@ name_of() {
 }
 
 declare -A directories
-for directory in "$crates"/* "$crates"/addons/*; do
+for directory in "$crates"/*; do
     if [[ -f $directory/src/lib.rs && $directory != */cli ]] && ! grep -q '^publish = false' "$directory/Cargo.toml"; then
         directories[$(name_of "$directory")]=$directory
     fi

@@ -165,7 +165,8 @@ impl Suite {
 
     /// Returns the command for the tests whose thread schedules shuttle chooses.
     fn interleavings(&self) -> Result<Command> {
-        let mut command = self.cargo(&["test", "--package=stentor-watch", "--test=interleavings"]);
+        let mut command =
+            self.cargo(&["test", "--package=stentor-watch", "--no-default-features", "--test=interleavings"]);
         // The flag changes every package, hence the directory.
         command.arg("--target-dir").arg(cargo::target_dir()?.join("shuttle")).env("RUSTFLAGS", "--cfg shuttle");
         Ok(command)

@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn parses_quoted_words() {
-        let words = |line| words(line).unwrap().into_iter().map(OsString::into_vec).collect::<Vec<_>>();
+        let words = |line| words(line).unwrap().into_iter().map(OsString::into_encoded_bytes).collect::<Vec<_>>();
         assert_eq!(words(r#"put "k k" 'it is' x'y "" ''"#), [&b"put"[..], b"k k", b"it is", b"x'y", b"", b""]);
         assert_eq!(words(r#"a"b c"d "\xff\n" `r`"#), [&b"a\"b"[..], b"c\"d", b"\xff\n", b"`r`"]);
         assert_eq!(words(r#"q "open 'too"#), [&b"q"[..], b"open", b"too"]);

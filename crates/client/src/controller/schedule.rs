@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_invariants::bug;
+use stentor_proto::bug;
 use tokio::time::Instant;
 
 use crate::transport::{Backoff, Pauses, Random};

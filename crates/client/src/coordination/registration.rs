@@ -61,7 +61,7 @@ impl Client {
     /// registration of a key wins: a program that starts replaces the value of an earlier one, and the earlier one does
     /// not write the key again until it is free.
     ///
-    /// The crate `stentor-discovery` connects gRPC clients to all registered instances of a service.
+    /// The feature `discovery` connects gRPC clients to all registered instances of a service.
     pub fn register(&self, key: impl IntoBytes, value: impl IntoBytes) -> Register {
         Register { client: self.clone(), key: key.into_bytes(), value: value.into_bytes(), ttl: TTL }
     }

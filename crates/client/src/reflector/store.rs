@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use stentor_invariants::bug;
+use stentor_proto::bug;
 
 use crate::reflector::change_queue::ChangeQueue;
 use crate::reflector::entry::{Decoded, Slot};

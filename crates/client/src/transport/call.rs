@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use parking_lot::Mutex;
-use stentor_invariants::bug;
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use tokio::runtime::Handle;
 use tokio::time::Instant;

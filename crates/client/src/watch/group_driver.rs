@@ -1,6 +1,6 @@
 //! Connects a group with its gRPC stream, and reports failures to the endpoint pool and to observers.
 
-use stentor_invariants::bug;
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::{WatchRequest, WatchResponse};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;

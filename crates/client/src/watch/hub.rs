@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_invariants::bug;
 use stentor_proto::EtcdError;
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::{RangeRequest, StatusRequest};
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};

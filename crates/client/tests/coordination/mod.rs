@@ -2,6 +2,7 @@
 
 mod close;
 mod delayed;
+mod discovery;
 mod election;
 mod lock;
 mod registration;

@@ -29,6 +29,8 @@
 
 mod database;
 mod format;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 mod prefix;
 mod protocol;
 

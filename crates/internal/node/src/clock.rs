@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
-use stentor_history::CLOCK_TOLERANCE_MS;
+use stentor_mvcc::history::CLOCK_TOLERANCE_MS;
 use stentor_proto::peerpb::Clocks;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

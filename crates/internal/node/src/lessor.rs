@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use stentor_invariants::bug;
 use stentor_proto::EtcdError;
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_state::{AlarmKind, Store, View};

@@ -17,9 +17,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
-use stentor_metrics::Durations;
 use stentor_proto::peerpb::FollowerProgress;
 use stentor_state::{Alarm, AlarmKind};
+use stentor_transport::metrics::Durations;
 
 use crate::backpressure::Backlog;
 

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use futures::TryStreamExt as _;
 use prometheus_client::metrics::counter::Counter;
 use scopeguard::ScopeGuard;
-use stentor_metrics::GaugeGuard;
 use stentor_mvcc::engine::Engine;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_server::{Peer, PeerServer};
@@ -22,6 +21,7 @@ use stentor_proto::peerpb::{
 use stentor_proto::storagepb::LineageRecord;
 use stentor_raft::Message;
 use stentor_state::version;
+use stentor_transport::metrics::GaugeGuard;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stentor_history::Retention;
+use stentor_mvcc::history::Retention;
 use stentor_transport::Url;
 
 use crate::auth::TokenKind;

@@ -58,8 +58,8 @@
 use std::sync::{Arc, OnceLock};
 
 use futures::FutureExt;
-use stentor_history::ArchiveDisk;
 use stentor_mvcc::engine::{self, Engine, EngineError};
+use stentor_mvcc::history::ArchiveDisk;
 use stentor_mvcc::{LogPosition, Options, applied_position};
 use stentor_proto::EtcdError;
 use stentor_proto::storagepb::Identity;

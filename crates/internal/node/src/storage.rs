@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use stentor_history::{ArchiveDisk, MemoryDisk};
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{Engine, EngineError, memory};
+use stentor_mvcc::history::{ArchiveDisk, MemoryDisk};
 use stentor_raft::log;
 
 use crate::cluster::{self, KeptLog, Remembered};

@@ -1,6 +1,6 @@
 //! Failpoints of this crate; see docs/development/testing.md.
 
-stentor_failpoints::points! {
+stentor_proto::failpoints! {
     /// Entries or a hard state are about to be appended to the log. With a value, the append fails.
     pub BEFORE_SAVE = "raftBeforeSave";
     /// Entries or a hard state were appended, but no output has left the replica yet.

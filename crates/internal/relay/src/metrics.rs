@@ -3,7 +3,7 @@ use std::sync::atomic::AtomicU64;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_metrics::Scope;
+use stentor_transport::metrics::Scope;
 
 use crate::lag::Lag;
 

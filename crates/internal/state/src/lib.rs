@@ -42,6 +42,7 @@ mod answer;
 mod apply;
 pub mod auth;
 mod clock;
+pub mod etcd_snapshot;
 mod identity;
 mod journal;
 mod lease;

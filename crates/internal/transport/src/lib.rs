@@ -18,7 +18,7 @@ mod wire; // The bytes of a connection, below the HTTP/2 library.
 
 mod browsers;
 mod client;
-mod metrics;
+pub mod metrics;
 mod settings;
 mod state;
 #[cfg(feature = "tls")]

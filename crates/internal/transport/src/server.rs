@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use stentor_metrics::GaugeGuard;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -14,6 +13,7 @@ use crate::client::{ClientId, WorkAccount};
 use crate::connection;
 use crate::connection::busy::BusyQueue;
 use crate::listener::{Accepted, Listener};
+use crate::metrics::GaugeGuard;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 use crate::state::ConnectionState;

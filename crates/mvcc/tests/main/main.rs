@@ -6,6 +6,7 @@ mod application;
 mod checkpoints;
 mod checksums;
 mod failures;
+mod history;
 mod large_deletes;
 mod model;
 mod property;

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_grpc::{Audit, Method, framing};
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -15,6 +14,7 @@ use stentor_proto::etcdserverpb::{
     LeaseTimeToLiveRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
     MoveLeaderRequest, PutRequest, RangeRequest, TxnRequest,
 };
+use stentor_proto::grpc::{Audit, Method, framing};
 use stentor_proto::historypb::{
     BrowseRequest, ChangesRequest, DiffRequest, RangeAtRequest, SearchRequest, VersionsRequest,
 };

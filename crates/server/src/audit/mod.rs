@@ -22,8 +22,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use axum::middleware;
-use stentor_grpc::{Audit, Method, methods};
 use stentor_node::Accounts;
+use stentor_proto::grpc::{Audit, Method, methods};
 use stentor_relay::requests::Requests;
 use stentor_transport::Interceptor;
 use tonic::Status;
@@ -83,7 +83,7 @@ impl AuditLog {
         let recorder = self.recorder.clone();
         interceptor.on_refusal(move |call, status| {
             if let Some(method) = audited(call.path) {
-                let user = stentor_dataplane::user(&accounts, call);
+                let user = stentor_kv_watch::user(&accounts, call);
                 let outcome = Outcome::failed(status);
                 recorder.record(Box::new(Entry { user, outcome, ..Entry::new(method, call.extensions, None) }));
             }

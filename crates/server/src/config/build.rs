@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use stentor_history::Retention;
+use stentor_mvcc::history::Retention;
 use stentor_node::{AutoCompaction, Quota};
 use stentor_transport::{Keepalive, Url};
 use tracing::level_filters::LevelFilter;
@@ -93,7 +93,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         listen_metrics_urls: values.listen_urls("listen-metrics-urls")?,
         browser_rules: access::browser_rules(values, has_client_certificates, warnings)?,
         serves_json: values.bool("enable-grpc-gateway"),
-        console: values.bool("ui").then(|| stentor_console::Settings { is_writable: values.bool("ui-write") }),
+        console: values.bool("ui").then(|| crate::console::Settings { is_writable: values.bool("ui-write") }),
         client_tls,
         peer_tls,
         listen_peer_urls,

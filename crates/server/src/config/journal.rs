@@ -29,7 +29,7 @@ pub struct JournalConfig {
 enum Place {
     #[cfg(feature = "postgres")]
     Postgres {
-        settings: Box<stentor_postgres::Settings>,
+        settings: Box<stentor_journal::postgres::Settings>,
         accepts_no_fsync: bool,
     },
     Given(Arc<dyn Database>),
@@ -47,14 +47,18 @@ impl JournalConfig {
 
     /// Returns the database with the methods that concern all of its clusters.
     #[cfg(all(feature = "binary", feature = "postgres"))]
-    pub(crate) fn postgres(&self) -> Option<stentor_postgres::Postgres> {
+    pub(crate) fn postgres(&self) -> Option<stentor_journal::postgres::Postgres> {
         let Place::Postgres { settings, accepts_no_fsync } = &self.place else { return None };
         Some(self.connect(settings, *accepts_no_fsync))
     }
 
     #[cfg(feature = "postgres")]
-    fn connect(&self, settings: &stentor_postgres::Settings, accepts_no_fsync: bool) -> stentor_postgres::Postgres {
-        stentor_postgres::Postgres::new(settings.clone(), &self.cluster).accept_no_fsync(accepts_no_fsync)
+    fn connect(
+        &self,
+        settings: &stentor_journal::postgres::Settings,
+        accepts_no_fsync: bool,
+    ) -> stentor_journal::postgres::Postgres {
+        stentor_journal::postgres::Postgres::new(settings.clone(), &self.cluster).accept_no_fsync(accepts_no_fsync)
     }
 
     /// Checks the files that the connection string names.
@@ -189,7 +193,7 @@ pub(super) fn journal(values: &Values, variables: Variables<'_>, mut config: Con
 
 #[cfg(feature = "postgres")]
 fn place(values: &Values, variables: Variables<'_>) -> Result<Place, ConfigError> {
-    let settings = stentor_postgres::Settings::parse(values.text("journal"), variables);
+    let settings = stentor_journal::postgres::Settings::parse(values.text("journal"), variables);
     let settings = Box::new(settings.map_err(|error| usage!("--journal: {error}"))?);
     Ok(Place::Postgres { settings, accepts_no_fsync: values.bool("unsafe-no-fsync") })
 }

@@ -130,7 +130,7 @@ pub struct Config {
     /// Serves the protocol as JSON over HTTP.
     pub serves_json: bool,
     /// Settings of the web console, which is served only together with JSON; `None` disables it.
-    pub console: Option<stentor_console::Settings>,
+    pub console: Option<crate::console::Settings>,
     /// TLS settings for clients. Always present if a client URL uses TLS.
     pub client_tls: Option<TlsConfig>,
     /// TLS settings for peers. Always present if a peer URL of this member uses TLS.

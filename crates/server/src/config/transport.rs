@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use stentor_dataplane::WatchSettings;
-use stentor_grpc::methods::METHODS;
+use stentor_kv_watch::WatchSettings;
+use stentor_proto::grpc::methods::METHODS;
 use stentor_transport::{Keepalive, Settings, Url};
 
 use super::Config;

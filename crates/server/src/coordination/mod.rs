@@ -22,7 +22,7 @@ mod store;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stentor_dataplane::caller;
+use stentor_kv_watch::caller;
 use stentor_mvcc::LeaseId;
 use stentor_node::{Node, ProposeError};
 use stentor_proto::etcdserverpb::ResponseHeader;

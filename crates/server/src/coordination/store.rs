@@ -2,10 +2,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_dataplane::ClientAuthority;
-use stentor_invariants::bug;
+use stentor_kv_watch::ClientAuthority;
 use stentor_mvcc::{LeaseId, check};
 use stentor_node::{Consistency, FairThreads, Growth, Leases, Local, Node, ProposeError, Reads, Workers, Writes};
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;

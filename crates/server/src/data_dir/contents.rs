@@ -49,7 +49,7 @@ impl Contents {
             _ if !(contents.is_of_member() || contents.has_log) && names.iter().any(|name| name.starts_with(CACHE)) => {
                 Err(DataDirError::OfJournal { path })
             }
-            // `stentor-store` would refuse its directory once the files of a member are in it.
+            // `stentor-watch` would refuse its directory once the files of a member are in it.
             _ if contents.is_new() && has("FORMAT") && has("CURRENT") => Err(DataDirError::OfStore { path }),
             _ => Ok(contents),
         }

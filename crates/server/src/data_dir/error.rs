@@ -31,9 +31,9 @@ pub(crate) enum DataDirError {
          import it into a new --data-dir with `stentorctl snapshot restore`"
     )]
     OfEtcd { path: PathBuf },
-    /// The directory is that of `stentor-store`, or the store within a data directory.
+    /// The directory is that of `stentor-watch`, or the store within a data directory.
     #[error(
-        "{path} contains a store, such as that of the crate stentor-store, and is not the data directory of a server: \
+        "{path} contains a store, such as that of the crate stentor-watch, and is not the data directory of a server: \
          choose another --data-dir"
     )]
     OfStore { path: PathBuf },

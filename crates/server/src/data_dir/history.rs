@@ -5,9 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use stentor_history::{ArchiveDisk, Space};
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
+use stentor_mvcc::history::{ArchiveDisk, Space};
 use tracing::info;
 
 use crate::files;
@@ -19,7 +19,7 @@ pub(super) const HISTORY: &str = "history";
 const REMOVED: &str = "history.removed";
 
 /// Name of the directory with the archives that were set aside, which are numbered from 1.
-const SET_ASIDE: &str = "history.aside";
+pub(super) const SET_ASIDE: &str = "history.aside";
 
 /// Free space in bytes that the archive leaves to the log and the store.
 const RESERVED_BYTES: u64 = 512 << 20;
@@ -93,9 +93,9 @@ fn failed(error: io::Error) -> EngineError {
 mod tests {
     use std::time::Duration;
 
-    use stentor_history::{Archive, Retention, Step, Unusable};
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+    use stentor_mvcc::history::{Archive, Retention, Step, Unusable};
     use stentor_proto::etcdserverpb::PutRequest;
 
     use super::*;

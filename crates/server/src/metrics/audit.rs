@@ -2,7 +2,7 @@
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
-use stentor_metrics::Scope;
+use stentor_transport::metrics::Scope;
 
 /// Metrics of the audit log, which stay at zero if there is none. Clones share them.
 #[derive(Clone, Debug, Default)]

@@ -14,10 +14,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_dataplane::ClientMetrics;
-use stentor_grpc::methods::METHODS;
-use stentor_metrics::Scope;
+use stentor_kv_watch::ClientMetrics;
+use stentor_proto::grpc::methods::METHODS;
 use stentor_relay::RelayMetrics;
+use stentor_transport::metrics::Scope;
 
 pub use audit::AuditMetrics;
 pub use prefixes::PrefixMetrics;

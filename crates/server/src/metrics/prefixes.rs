@@ -9,7 +9,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use stentor_history::Usage;
+use stentor_mvcc::history::Usage;
 
 /// Maximum number of bytes of a prefix in a label.
 const LABEL_BYTES: usize = 256;

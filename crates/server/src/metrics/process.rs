@@ -26,7 +26,12 @@ impl Collector for ProcessCollector {
             )?;
         }
         let help = "Number of violated internal invariants. Each one is a bug in Stentor; the log has details";
-        encode(&mut encoder, "stentor_violated_invariants", help, ConstCounter::new(stentor_invariants::violations()))?;
+        encode(
+            &mut encoder,
+            "stentor_violated_invariants",
+            help,
+            ConstCounter::new(stentor_proto::invariants::violations()),
+        )?;
         let open = open_files();
         let most = number("/proc/self/limits", "Max open files");
         let memory = |name| Some(number("/proc/self/status", name)? * 1024.0);

@@ -3,7 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_metrics::Scope;
+use stentor_transport::metrics::Scope;
 
 /// Metrics of scheduled snapshots, which stay at zero if there are none. Clones share them.
 #[derive(Clone, Debug, Default)]

@@ -7,7 +7,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use stentor_metrics::Scope;
+use stentor_transport::metrics::Scope;
 use stentor_watch::{Gauges, Hub};
 
 use super::Metrics;

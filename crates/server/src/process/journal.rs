@@ -35,7 +35,7 @@ pub fn journal(command: &JournalCommand, journal: &JournalConfig) -> Outcome {
     })
 }
 
-async fn clusters(journal: &JournalConfig) -> Result<Vec<stentor_postgres::ClusterInfo>, Box<dyn Error>> {
+async fn clusters(journal: &JournalConfig) -> Result<Vec<stentor_journal::postgres::ClusterInfo>, Box<dyn Error>> {
     let database = journal.postgres().ok_or("this command needs PostgreSQL")?;
     let listed = timeout(LIST_TIME, database.clusters()).await;
     Ok(listed.map_err(|_| format!("{} has not answered within {LIST_TIME:?}", journal.address()))??)

@@ -3,7 +3,6 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use stentor_grpc::USER_METADATA;
 use stentor_node::{Accounts, Consistency, Local, LoginClient, Reads};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_server::Auth;
@@ -17,6 +16,7 @@ use stentor_proto::etcdserverpb::{
     AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
 };
+use stentor_proto::grpc::USER_METADATA;
 use stentor_proto::storagepb::auth_change::Change;
 use stentor_state::Caller;
 use stentor_state::auth::Request as Access;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_history::{Error, PAGE_BYTES, Resolved, Stamp, Timeline, TreeEntry};
+use stentor_mvcc::history::{Error, PAGE_BYTES, Resolved, Stamp, Timeline, TreeEntry};
 use stentor_mvcc::{ChangeId, Record};
 use stentor_node::{History, Local, Reads, store_status};
 use stentor_proto::etcdserverpb::ResponseHeader;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join, join_all};
 use prost::Message;
-use stentor_history::Precision;
+use stentor_mvcc::history::Precision;
 use stentor_node::{
     Consistency, FairThreads, Leadership, Local, Membership, Node, Reads, SMALL_BYTES, Writes, store_status,
 };

@@ -1,5 +1,5 @@
 //! The gRPC services. Each one validates requests, passes them to its handles of the node, and encodes the responses.
-//! The rules of the store are implemented in other crates. The services KV and Watch are in `stentor-dataplane`.
+//! The rules of the store are implemented in other crates. The services KV and Watch are in `stentor-kv-watch`.
 
 mod auth;
 mod cluster;
@@ -11,7 +11,7 @@ mod lease;
 mod lock;
 mod maintenance;
 
-use stentor_dataplane::caller;
+use stentor_kv_watch::caller;
 use stentor_state::Caller;
 use tonic::{Request, Response, Status};
 

@@ -53,7 +53,7 @@ impl ServerBuilder {
     /// Keeps the data in this directory, which is created if it is missing (`--data-dir`). Only one server can use it
     /// at a time. Needs the feature `rocksdb`.
     ///
-    /// A directory of etcd or of the crate `stentor-store` is refused. Other files in the directory are ignored.
+    /// A directory of etcd or of the crate `stentor-watch` is refused. Other files in the directory are ignored.
     pub fn data_dir(self, path: impl AsRef<Path>) -> Self {
         self.path("data-dir", path.as_ref())
     }

@@ -26,7 +26,7 @@ pub struct Error(pub(crate) Arc<Failure>);
 #[non_exhaustive]
 pub enum ErrorKind {
     /// A setting or a certificate is invalid, or needs a feature of this crate that is disabled. This includes a data
-    /// directory of etcd or of `stentor-store`, and a database that refuses the member.
+    /// directory of etcd or of `stentor-watch`, and a database that refuses the member.
     Settings,
     /// Another server uses an address or the data directory.
     InUse,

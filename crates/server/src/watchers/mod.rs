@@ -14,6 +14,6 @@ mod tests;
 
 pub use lag::Lag;
 pub use sampler::Sampler;
-pub use stentor_dataplane::StreamLabel;
+pub use stentor_kv_watch::StreamLabel;
 pub use streams::{OpenStream, Streams};
 pub use survey::{Query, merge, survey};

@@ -1,6 +1,6 @@
 //! Converts reports of watchers and streams to the rows of a survey.
 
-use stentor_dataplane::StreamLabel;
+use stentor_kv_watch::StreamLabel;
 use stentor_proto::introspectionpb as pb;
 use stentor_watch::{StreamReport, WatcherReport, WatcherState};
 

@@ -13,7 +13,6 @@ use futures::StreamExt as _;
 use prost::Message as _;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use stentor_grpc::framing;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -25,6 +24,7 @@ use stentor_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseRevokeRequest, MemberListRequest, PutRequest, RangeRequest, RequestOp, SnapshotRequest,
     StatusRequest, TxnRequest,
 };
+use stentor_proto::grpc::framing;
 use stentor_proto::v3lockpb::LockRequest;
 use stentor_proto::v3lockpb::lock_client::LockClient;
 use tempfile::TempDir;

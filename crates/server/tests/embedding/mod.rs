@@ -83,7 +83,7 @@ async fn a_server_can_be_stopped_while_it_opens_a_large_store() {
 async fn the_directory_of_a_store_is_refused_and_left_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     start(Server::builder().data_dir(folder.path())).await.shutdown().await.unwrap();
-    // It has the same files as a directory of `stentor-store`.
+    // It has the same files as a directory of `stentor-watch`.
     let store = folder.path().join("store");
     let names = || fs::read_dir(&store).unwrap().map(|entry| entry.unwrap().file_name()).collect::<BTreeSet<_>>();
     let before = names();

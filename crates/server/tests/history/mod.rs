@@ -1,4 +1,4 @@
-//! History by time and usage by prefix, over gRPC. `stentor-history` has the tests of the results in detail.
+//! History by time and usage by prefix, over gRPC. `stentor-mvcc` has the tests of the results in detail.
 
 mod clocks;
 

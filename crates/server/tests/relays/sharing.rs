@@ -6,7 +6,6 @@ use futures::future::try_join_all;
 use futures::{TryStreamExt, stream};
 use http_body_util::BodyExt as _;
 use prost::Message;
-use stentor_grpc::framing;
 use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
@@ -15,6 +14,7 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     DeleteRangeRequest, LeaseKeepAliveRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest,
 };
+use stentor_proto::grpc::framing;
 use stentor_proto::historypb::VersionsRequest;
 use stentor_proto::v3electionpb::election_client::ElectionClient;
 use stentor_proto::v3electionpb::{CampaignRequest, LeaderRequest};

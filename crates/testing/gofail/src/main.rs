@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use stentor_failpoints::{HANDLER, Handler};
 use stentor_gofail::Registry;
+use stentor_proto::failpoints::{HANDLER, Handler};
 use stentor_server::config::{self, Command};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -21,7 +21,7 @@ static POINTS: LazyLock<Registry> = LazyLock::new(|| {
         stentor_mvcc::failpoints::ALL,
         stentor_raft::failpoints::ALL,
         stentor_node::failpoints::ALL,
-        stentor_dataplane::failpoints::ALL,
+        stentor_kv_watch::failpoints::ALL,
     ])
 });
 

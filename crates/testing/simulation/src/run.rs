@@ -98,7 +98,7 @@ pub(crate) struct Outcome {
 
 pub(crate) fn run(seed: u64, mode: Mode) -> Outcome {
     let _clock = Simulated::begin();
-    let before = stentor_invariants::violations();
+    let before = stentor_proto::invariants::violations();
     let mut outcome =
         if mode == Mode::Rollbacks || (mode == Mode::Cluster && seed % ROLLBACK_SHARE == ROLLBACK_SHARE - 1) {
             rollbacks::run(seed)
@@ -107,7 +107,7 @@ pub(crate) fn run(seed: u64, mode: Mode) -> Outcome {
             let ended = run.go();
             run.finish(ended)
         };
-    if stentor_invariants::violations() > before {
+    if stentor_proto::invariants::violations() > before {
         outcome.wrong.push("an internal invariant was violated: see the log".to_owned());
     }
     outcome

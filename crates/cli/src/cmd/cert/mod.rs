@@ -285,7 +285,6 @@ fn read(path: &Path) -> Result<String> {
 }
 
 /// Writes a file atomically and durably. Creates its directory if necessary.
-#[cfg_attr(windows, expect(unused_variables, reason = "files inherit the permissions of their directory"))]
 fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<()> {
     let path = dir.join(name);
     let write = || {

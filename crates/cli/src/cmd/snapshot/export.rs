@@ -47,7 +47,7 @@ impl Export {
         let snapshot = input.source("converting", stop).map_err(failed("open", source))?;
         let snapshot = BufReader::with_capacity(1 << 20, snapshot);
         let mut database = BufWriter::with_capacity(1 << 20, Uncached::new(&part.file));
-        let header = stentor_etcd_snapshot::export(snapshot, &mut database)
+        let header = stentor_state::etcd_snapshot::export(snapshot, &mut database)
             .map_err(|e| Failure::error(format!("cannot convert {}: {e}", source.display())))?;
         drop(database);
         // The hash can only be computed now, because the first page is written last.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Client, Error};
-use stentor_etcd_snapshot::KineKeys;
 use stentor_proto::etcdserverpb::{MemberListRequest, RangeRequest, RangeResponse};
+use stentor_state::etcd_snapshot::KineKeys;
 use tokio::time::timeout;
 
 use crate::failure::{Failure, Result};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use stentor_invariants::bug;
+use stentor_proto::bug;
 
 use crate::txn::{Compare, Op, OpResult, delete, key, put};
 use crate::{Error, KeyValue, LeaseId, Result, Revision};

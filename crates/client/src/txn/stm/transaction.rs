@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_invariants::bug;
+use stentor_proto::bug;
 
 use crate::txn::get;
 use crate::txn::stm::sets::{Isolation, Sets, Write, pairs_by_key};

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_invariants::bug;
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb;

@@ -3,7 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_history::Stamp;
+use stentor_mvcc::history::Stamp;
 
 use super::Register as _;
 

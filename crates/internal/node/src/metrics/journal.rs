@@ -3,7 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_metrics::Durations;
+use stentor_transport::metrics::Durations;
 
 use super::{Register as _, from_1_ms};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::exponential_buckets;
 use prometheus_client::registry::Registry;
-use stentor_metrics::Durations;
 use stentor_proto::storagepb::log_entry::Op;
+use stentor_transport::metrics::Durations;
 
 use super::from_1_ms;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use stentor_invariants::bug;
 use stentor_mvcc::{CompactionStep, Lead, ProgressLog};
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::storagepb::log_entry::Op;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use stentor_history::{Archive, ArchiveDisk, CLOCK_TOLERANCE_MS, Error, Resolved, Step, Timeline};
 use stentor_mvcc::ProgressLog;
 use stentor_mvcc::engine::EngineError;
+use stentor_mvcc::history::{Archive, ArchiveDisk, CLOCK_TOLERANCE_MS, Error, Resolved, Step, Timeline};
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::View;
 use tokio::sync::watch;

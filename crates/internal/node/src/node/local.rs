@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
-use stentor_invariants::bug;
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::storagepb::Identity;
 use stentor_proto::storagepb::promotion_record::Phase;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use stentor_metrics::GaugeGuard;
 use stentor_mvcc::snapshot::{SnapshotReader, Trailer};
 use stentor_mvcc::{Error, Hashed, KvHash};
 use stentor_proto::peerpb::HashKvResponse;
 use stentor_proto::{EtcdError, Revision};
+use stentor_transport::metrics::GaugeGuard;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::info;

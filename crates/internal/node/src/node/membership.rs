@@ -9,8 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use stentor_invariants::bug;
 use stentor_proto::EtcdError;
+use stentor_proto::bug;
 use stentor_proto::peerpb::ProgressResponse;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord, log_entry::Op};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message as _;
-use stentor_invariants::bug;
 use stentor_mvcc::work;
+use stentor_proto::bug;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmRequest, PutRequest};
 use stentor_proto::storagepb::{LogEntry, Relayed, log_entry::Op};

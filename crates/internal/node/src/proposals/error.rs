@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use stentor_invariants::bug;
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::EngineError;
 use stentor_proto::EtcdError;
+use stentor_proto::bug;
 use stentor_proto::log_entry::LogEntryError;
 use stentor_raft::ReplicaError;
 use stentor_raft::log::{LogError, ReadError};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use stentor_invariants::bug;
 use stentor_proto::EtcdError;
+use stentor_proto::bug;
 use stentor_proto::log_entry::ProposalId;
 use stentor_proto::storagepb::LogEntry;
 use stentor_state::Outcome;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_metrics::GaugeGuard;
 use stentor_proto::EtcdError;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_raft::Change;
 use stentor_state::Answer;
+use stentor_transport::metrics::GaugeGuard;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use stentor_invariants::bug;
 use stentor_mvcc::LogPosition;
+use stentor_proto::bug;
 use stentor_proto::log_entry::{self, LogEntryError, ProposalId};
 use stentor_proto::storagepb::LogEntry;
 use stentor_raft::{Change, Committed, Payload};

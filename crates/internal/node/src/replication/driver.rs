@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use stentor_invariants::bug;
 use stentor_mvcc::LogPosition;
+use stentor_proto::bug;
 use stentor_proto::peerpb::{FollowerProgress, ProgressResponse};
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, log_entry};

@@ -94,8 +94,8 @@ fn read(mut file: File) -> Result<TableRows, Box<dyn std::error::Error + Send + 
     file.rewind()?;
     (&file).take(FORMAT_BYTES).read_to_end(&mut start)?;
     file.rewind()?;
-    if stentor_etcd_snapshot::is_bbolt(&start) {
-        return Ok(stentor_etcd_snapshot::read_tables(file)?);
+    if stentor_state::etcd_snapshot::is_bbolt(&start) {
+        return Ok(stentor_state::etcd_snapshot::read_tables(file)?);
     }
     let mut rows = TableRows::default();
     for content in SnapshotContents::open(BufReader::new(file))? {

@@ -7,9 +7,9 @@ use http::{HeaderMap, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message;
-use stentor_grpc::framing::{self, PREFIX_BYTES};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::ResponseHeader;
+use stentor_proto::grpc::framing::{self, PREFIX_BYTES};
 use tonic::Status;
 
 /// Tag of field 1, the header of every response.

@@ -1,5 +1,5 @@
 //! Decides for each call whether it is answered locally or forwarded to the source, according to its row in
-//! [`stentor_grpc::methods`].
+//! [`stentor_proto::grpc::methods`].
 //!
 //! | module | purpose |
 //! |---|---|
@@ -36,9 +36,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
 use stentor_client::raw::Purpose;
-use stentor_grpc::{Handling, methods};
 use stentor_node::LoginThrottle;
 use stentor_proto::EtcdError;
+use stentor_proto::grpc::{Handling, methods};
 use stentor_watch::Hub;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;

@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use bytes::{Buf as _, Bytes};
 use flate2::read::MultiGzDecoder;
 use http::{HeaderMap, HeaderName};
-use stentor_grpc::framing::{self, PREFIX_BYTES, Prefix};
+use stentor_proto::grpc::framing::{self, PREFIX_BYTES, Prefix};
 use tonic::Status;
 
 use crate::call::status::message_too_large;

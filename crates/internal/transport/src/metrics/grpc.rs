@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use stentor_grpc::MethodKind;
-use stentor_grpc::methods::SLOW_BY_DESIGN;
-use stentor_metrics::Durations;
+use stentor_proto::grpc::MethodKind;
+use stentor_proto::grpc::methods::SLOW_BY_DESIGN;
 use tokio::time::Instant;
 use tonic::Code;
+
+use crate::metrics::Durations;
 
 /// Values of the label `grpc_code`, by status code.
 const CODES: [&str; 17] = [

@@ -1,19 +1,24 @@
 //! Metrics of connections and calls, under the names that etcd's dashboards and alerts read.
+//!
+//! The higher layers build their own metrics with [`Scope`], [`Durations`] and [`GaugeGuard`].
 
 mod connections;
+mod durations;
 mod grpc;
+mod scope;
 
 use std::path::Path;
 
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_metrics::Scope;
 
 pub(crate) use connections::ConnectionGauges;
+pub use durations::Durations;
 pub(crate) use grpc::{Call, Traffic};
 pub use grpc::{Method, code_name};
-pub use stentor_grpc::MethodKind;
+pub use scope::{GaugeGuard, Scope};
+pub use stentor_proto::grpc::MethodKind;
 
 use crate::budget::BudgetMetrics;
 use connections::ConnectionMetrics;

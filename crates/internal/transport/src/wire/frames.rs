@@ -3,7 +3,7 @@
 //! h2 doesn't report frames, but two rules depend on them: a client must not ping too often, and must finish its
 //! handshake in time.
 
-use stentor_grpc::framing::{PREFIX_BYTES, Prefix};
+use stentor_proto::grpc::framing::{PREFIX_BYTES, Prefix};
 
 /// Preface with which a client opens every HTTP/2 connection.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use stentor_history::Usage;
+use stentor_mvcc::history::Usage;
 
 use super::{Metrics, MetricsLevel};
 
@@ -56,7 +56,7 @@ fn parse(text: &str) -> BTreeMap<&str, Metric<'_>> {
 fn add_examples(metrics: &Metrics) {
     metrics.node.add_examples();
     metrics.transport.add_examples();
-    metrics.clients.received(stentor_grpc::MethodKind::Unary, None);
+    metrics.clients.received(stentor_proto::grpc::MethodKind::Unary, None);
     metrics.prefixes.set(vec![Usage { key: "/".into(), is_prefix: true, ..Usage::default() }]);
 }
 

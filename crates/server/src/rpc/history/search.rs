@@ -1,7 +1,7 @@
 //! The method Search, which reads those parts of a range that the caller may read.
 
 use bytes::Bytes;
-use stentor_history::{Error, Match, Search, Searched};
+use stentor_mvcc::history::{Error, Match, Search, Searched};
 use stentor_proto::authpb::permission::Type;
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd, historypb as pb};
 use stentor_state::{Caller, View, auth};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message as _;
-use stentor_history::PAGE_BYTES;
+use stentor_mvcc::history::PAGE_BYTES;
 use stentor_mvcc::{Error, LeaseId, work};
 use stentor_proto::KeyInterval;
 use stentor_proto::introspectionpb::{Lease, LeasesRequest, LeasesResponse, Queue, QueuesRequest, QueuesResponse};

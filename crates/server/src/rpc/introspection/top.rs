@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use stentor_history::{Breakdown, Usage};
+use stentor_mvcc::history::{Breakdown, Usage};
 use stentor_proto::introspectionpb::top_request::Order;
 use stentor_proto::introspectionpb::{PrefixUsage, TopRequest, TopResponse};
 

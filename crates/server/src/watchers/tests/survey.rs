@@ -64,7 +64,7 @@ fn filters_do_not_affect_the_totals() {
     let found = survey(&some(), &keys("/a/"));
     assert_eq!((rows(&found), found.totals.unwrap().matching, found.totals.unwrap().synced), (vec![(2, 5)], 1, 3));
     // A range that starts before the prefix and ends within it can also contain such a key.
-    let wide = KeyRange::interval("/", "/a/5");
+    let wide = KeyInterval::interval("/", "/a/5");
     let range = Fake::of([(9, vec![WatcherReport { range: wide, ..synced(1, "") }])]);
     assert_eq!(rows(&survey(&range, &keys("/a/"))), [(9, 1)]);
     assert_eq!(rows(&survey(&range, &keys("/b"))), []);

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use stentor_grpc::framing::Prefix;
+use stentor_proto::grpc::framing::Prefix;
 
 use super::attacker::{Call, Proof};
 use super::list::{self, EVENTS, Entrance, Port, Protocol};

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
-use stentor_grpc::Method;
-use stentor_grpc::methods::METHODS;
+use stentor_proto::grpc::Method;
+use stentor_proto::grpc::methods::METHODS;
 
 pub(super) static DESCRIPTORS: LazyLock<FileDescriptorSet> =
     LazyLock::new(|| FileDescriptorSet::decode(stentor_proto::FILE_DESCRIPTORS).unwrap());

@@ -2,11 +2,11 @@
 
 use prost_types::FieldDescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
-use stentor_grpc::{Method, framing};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
+use stentor_proto::grpc::{Method, framing};
 use tonic::transport::Channel;
 
 use super::list::DESCRIPTORS;
@@ -171,8 +171,8 @@ fn templates(types: &[&str]) -> Vec<String> {
 /// Converts a request to protobuf. Requests for gRPC's own methods aren't JSON, but the name of a service.
 pub(super) fn message(path: &str, json: &str) -> Vec<u8> {
     let mut message = Vec::new();
-    if let Some(method) = stentor_json::schema::Method::at(path) {
-        stentor_json::from_json::convert(method.input, json.as_bytes(), &mut message).unwrap();
+    if let Some(method) = stentor_proto::json::schema::Method::at(path) {
+        stentor_proto::json::from_json::convert(method.input, json.as_bytes(), &mut message).unwrap();
     } else {
         let field = if path.starts_with("/grpc.health.") { 1 } else { 4 };
         prost::encoding::string::encode(field, &json.to_owned(), &mut message);
@@ -188,6 +188,6 @@ pub(super) fn framed(message: &[u8]) -> Vec<u8> {
 /// Returns the JSON of a field of bytes.
 pub(super) fn base64(text: &str) -> String {
     let mut json = Vec::new();
-    stentor_json::to_json::base64(text.as_bytes(), &mut json);
+    stentor_proto::json::to_json::base64(text.as_bytes(), &mut json);
     String::from_utf8(json).unwrap()
 }

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use stentor_grpc::methods::METHODS;
-use stentor_grpc::{Audit, Handling, Method};
+use stentor_proto::grpc::methods::METHODS;
+use stentor_proto::grpc::{Audit, Handling, Method};
 
 const BEGIN: &str = "<!-- Generated: STENTOR_UPDATE_DOCS=1 cargo test -p stentor-server --test main reference -->\n";
 const END: &str = "<!-- End of the generated part. -->\n";

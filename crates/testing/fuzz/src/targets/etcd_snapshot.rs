@@ -2,8 +2,8 @@
 
 use std::io::Cursor;
 
-use stentor_etcd_snapshot::{EtcdSnapshot, export};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_state::etcd_snapshot::{EtcdSnapshot, export};
 use stentor_state::snapshot::{RestoreOptions, restore};
 
 use super::{snapshot, store};

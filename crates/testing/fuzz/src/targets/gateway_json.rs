@@ -72,7 +72,7 @@ impl hyper::rt::Executor<BoxFuture<'static, ()>> for Checks {
 fn decode(bytes: &[u8]) -> Outcome {
     let Some((method, json)) = bytes.split_first() else { return Outcome::Refused };
     let (path, is_valid) = METHODS[usize::from(*method) % METHODS.len()];
-    let mut router = stentor_gateway::router::<Checks>(MAX_MESSAGE_BYTES);
+    let mut router = stentor_server::gateway::router::<Checks>(MAX_MESSAGE_BYTES);
     let service = Checks { is_valid, answer: json.to_vec() };
     let Ok(request) = Request::post(path).extension(service).body(Body::from(json.to_vec())) else {
         unreachable!("the request is valid");

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use parking_lot::Mutex;
 pub use proxy::{Port, Proxy};
-pub use stentor_faultnet::{Link, Mode, Stream};
+pub use stentor_testkit::link::{Link, Mode, Stream};
 
 /// The links between the members of a cluster. Clones refer to the same network.
 ///

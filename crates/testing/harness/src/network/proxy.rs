@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use stentor_faultnet::{Admission, Link};
+use stentor_testkit::link::{Admission, Link};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 

@@ -8,8 +8,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::database::Service;
 use stentor_harness::settings::seed;
+use stentor_journal::postgres::ClusterInfo;
 use stentor_journal::{Place, Snapshot};
-use stentor_postgres::ClusterInfo;
 
 use super::*;
 

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use stentor_harness::network::Proxy;
 use stentor_harness::process::{Postgres as Servers, PostgresServer, TIMEOUT};
 use stentor_harness::programs::postgresql_or_skip;
+use stentor_journal::postgres::{Postgres, Settings};
 use stentor_journal::{Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Reply};
-use stentor_postgres::{Postgres, Settings};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use stentor_invariants::bug;
+use stentor_proto::bug;
 use tonic::Status;
 
 use super::Membership;

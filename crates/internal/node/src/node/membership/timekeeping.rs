@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use stentor_history::CLOCK_TOLERANCE_MS;
+use stentor_mvcc::history::CLOCK_TOLERANCE_MS;
 use stentor_proto::storagepb::ClockJump;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_state::Caller;

@@ -9,9 +9,9 @@ use futures::future::join_all;
 use futures::stream;
 use http_body::Frame;
 use http_body_util::BodyExt as _;
-use stentor_grpc::framing;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use stentor_proto::grpc::framing;
 use stentor_proto::{EtcdError, KeyInterval};
 use tokio::time::sleep;
 

@@ -1,0 +1,216 @@
+//! Runs statements on an open connection, and notices commits that weren't confirmed.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+
+use bytes::BytesMut;
+use futures::FutureExt as _;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use tokio_postgres::error::DbError;
+use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::{AsyncMessage, Client, Row, Statement};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::postgres::error;
+use crate::postgres::login::{LoggedIn, Wire};
+use crate::postgres::socket::Address;
+use crate::{DatabaseError, ErrorKind};
+
+/// The beginning of every statement. Pgpool-II then sends it to the primary, and other members recognize the session.
+pub(crate) const MARK: &str = "/*NO LOAD BALANCE*/ /* stentor */ ";
+
+/// A parameter of a statement.
+#[derive(Clone, Copy)]
+pub(crate) enum Value<'a> {
+    Number(i64),
+    Flag(bool),
+    Text(&'a str),
+    Bytes(&'a [u8]),
+    Numbers(&'a [i64]),
+    Blobs(&'a [Vec<u8>]),
+}
+
+impl Value<'_> {
+    fn sql_type(&self) -> Type {
+        match self {
+            Value::Number(_) => Type::INT8,
+            Value::Flag(_) => Type::BOOL,
+            Value::Text(_) => Type::TEXT,
+            Value::Bytes(_) => Type::BYTEA,
+            Value::Numbers(_) => Type::INT8_ARRAY,
+            Value::Blobs(_) => Type::BYTEA_ARRAY,
+        }
+    }
+}
+
+impl ToSql for Value<'_> {
+    fn to_sql(&self, sql_type: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+        match self {
+            Value::Number(number) => number.to_sql(sql_type, out),
+            Value::Flag(flag) => flag.to_sql(sql_type, out),
+            Value::Text(text) => text.to_sql(sql_type, out),
+            Value::Bytes(bytes) => bytes.to_sql(sql_type, out),
+            Value::Numbers(numbers) => numbers.to_sql(sql_type, out),
+            Value::Blobs(blobs) => blobs.to_sql(sql_type, out),
+        }
+    }
+
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
+}
+
+impl fmt::Debug for Value<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // tokio-postgres logs parameters, and ours contain the clients' values and password hashes.
+        f.write_str("_")
+    }
+}
+
+/// Returns a column of a result.
+pub(crate) fn get<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, DatabaseError> {
+    row.try_get(column).map_err(error::from_statement)
+}
+
+/// The source and the receiver of a cluster's notifications.
+#[derive(Default)]
+pub(crate) struct Hints {
+    /// The cluster's channel of `NOTIFY`. A payload is a position, or `@` and a member that has mail.
+    pub(crate) channel: String,
+    pub(crate) sender: watch::Sender<u64>,
+    /// The member of the last exchange.
+    pub(crate) member: AtomicI64,
+    pub(crate) doorbell: Notify,
+}
+
+/// A connection after the login. Dropping it closes its socket at once.
+pub(crate) struct Connection {
+    pub(crate) address: Address,
+    pub(crate) is_encrypted: bool,
+    client: Client,
+    /// `None` behind a pooler, where the next statement may run in another session.
+    prepared: Option<BTreeMap<&'static str, Statement>>,
+    /// Set before the result of the statement arrives.
+    was_wait_cancelled: Arc<AtomicBool>,
+    /// True if the tables were checked, and no statement has missed anything since.
+    pub(crate) has_tables: bool,
+    /// When the other sessions were last surveyed through this connection.
+    pub(crate) surveyed_at: Option<Instant>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Connection {
+    pub(crate) fn new(login: LoggedIn, address: Address, hints: Arc<Hints>) -> Connection {
+        let LoggedIn { client, wire, is_encrypted } = login;
+        let was_wait_cancelled = Arc::new(AtomicBool::new(false));
+        let task = tokio::spawn(serve(wire, hints, Arc::clone(&was_wait_cancelled)));
+        Connection {
+            address,
+            is_encrypted,
+            client,
+            prepared: None,
+            was_wait_cancelled,
+            has_tables: false,
+            surveyed_at: None,
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    /// Returns whether this connection has a session of its own.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.prepared.is_some()
+    }
+
+    /// From now on, the server parses and plans each statement only once.
+    pub(crate) fn prepare_statements(&mut self) {
+        self.prepared = Some(BTreeMap::new());
+    }
+
+    /// Runs statements without parameters, in one transaction.
+    pub(crate) async fn run_script(&self, sql: &str) -> Result<(), DatabaseError> {
+        self.client.batch_execute(&[MARK, sql].concat()).await.map_err(error::from_statement)
+    }
+
+    /// Runs a statement in a transaction of its own, and fails if its commit isn't confirmed.
+    pub(crate) async fn query(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
+        if let Some(prepared) = self.prepared.as_mut().filter(|prepared| !prepared.contains_key(sql)) {
+            let types: Vec<_> = values.iter().map(Value::sql_type).collect();
+            let statement = self.client.prepare_typed(&[MARK, sql].concat(), &types).await;
+            prepared.insert(sql, statement.map_err(error::from_statement)?);
+        }
+        let rows = self.send(sql, values).await.map_err(error::from_statement)?;
+        // After a cancelled wait for the standby, PostgreSQL reports success although a failover can still undo the
+        // commit. Its warning precedes the result on the wire, so the flag is set by now.
+        if self.was_wait_cancelled.swap(false, Ordering::SeqCst) {
+            return Err(DatabaseError::new(ErrorKind::Unconfirmed, "its wait for the standby was cancelled"));
+        }
+        Ok(rows)
+    }
+
+    /// Like [`Connection::query`], for a statement that always returns a row.
+    pub(crate) async fn query_one(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<Row, DatabaseError> {
+        let row = self.query(sql, values).await?.pop();
+        row.ok_or_else(|| DatabaseError::new(ErrorKind::Other, "a statement has returned no row"))
+    }
+
+    /// Sends a statement, and ignores its result.
+    pub(crate) fn post(&self, sql: &'static str, values: &[Value<'_>]) {
+        // The first poll queues the request.
+        let _ = self.send(sql, values).now_or_never();
+    }
+
+    async fn send(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, tokio_postgres::Error> {
+        if let Some(statement) = self.prepared.as_ref().and_then(|prepared| prepared.get(sql)) {
+            let values: Vec<_> = values.iter().map(|value| value as &(dyn ToSql + Sync)).collect();
+            self.client.query(statement, &values).await
+        } else {
+            let values: Vec<_> = values.iter().map(|value| (value as &(dyn ToSql + Sync), value.sql_type())).collect();
+            self.client.query_typed(&[MARK, sql].concat(), &values).await
+        }
+    }
+}
+
+/// Reads and writes the socket until it is closed.
+async fn serve(mut wire: Wire, hints: Arc<Hints>, was_wait_cancelled: Arc<AtomicBool>) {
+    let mut has_warned = false;
+    while let Some(message) = poll_fn(|cx| wire.poll_message(cx)).await {
+        match message {
+            Ok(AsyncMessage::Notification(hint)) if hint.channel() == hints.channel => {
+                if let Ok(position) = hint.payload().parse() {
+                    hints.sender.send_replace(position);
+                } else if hint.payload() == format!("@{}", hints.member.load(Ordering::Relaxed)) {
+                    hints.doorbell.notify_one();
+                }
+            }
+            Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {
+                was_wait_cancelled.store(true, Ordering::SeqCst);
+            }
+            // Some warnings come with every commit.
+            Ok(AsyncMessage::Notice(notice)) if !has_warned => {
+                has_warned = true;
+                tracing::warn!(warning = notice.message(), "PostgreSQL has sent a warning");
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::debug!(error = %error::from_statement(error), "a connection to PostgreSQL has ended");
+                return;
+            }
+        }
+    }
+}
+
+/// This warning has no code of its own, and its text depends on the server's language.
+fn is_cancelled_wait(notice: &DbError) -> bool {
+    notice.routine() == Some("SyncRepWaitForLSN") || notice.message().contains("synchronous replication")
+}

@@ -1,0 +1,113 @@
+//! Ends the sessions that members have abandoned, and finds the one that holds back vacuum.
+//!
+//! No timeout of PostgreSQL ends a commit that waits for the standby, even after its client has left. Before version 17,
+//! none ends a statement whose final `Sync` message never arrives either. Both keep their locks.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::postgres::connection::{Connection, MARK, Value, get};
+use crate::{DatabaseError, ErrorKind};
+
+/// Time between two surveys through one connection. Each new one begins with a survey, so a member that has waited in
+/// vain for a lock makes one at once.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Parameters: the tag of this connection, whether it is direct, [`MARK`], and `next_xid` of the previous survey.
+///
+/// A session is abandoned if it is a predecessor of this connection, or if it is a member's and has waited for too long:
+/// a second for its client after it has written, ten within any statement, or a minute between statements. A mistake
+/// only fails one call. The idle sessions of a pooler belong to nobody.
+///
+/// A transaction holds back vacuum if it is older than the previous survey, and than a thousand others.
+const SURVEY: &str = r#"
+    WITH sessions AS (
+        SELECT *, now() - state_change AS waited, wait_event_type IS NOT DISTINCT FROM 'Client' AS awaits_client,
+            strpos(application_name, $1) > 0 AS is_own,
+            starts_with(query, $3) OR (query = '' AND application_name ~ ' [0-9a-f]{8}/[12]$') AS is_member,
+            format('process %s (user %s, application "%s")', pid, usename, application_name) AS name
+        FROM pg_stat_activity
+        WHERE (SELECT set_config('role', 'none', true)) IS NOT NULL AND pid <> pg_backend_pid() AND usename IS NOT NULL
+    ), abandoned AS (
+        SELECT * FROM sessions WHERE usename = session_user AND datname = current_database() AND CASE
+            WHEN is_own AND $2 THEN true
+            WHEN NOT is_member THEN false
+            WHEN state <> 'active' THEN $2 AND waited > '60s'
+            WHEN is_own THEN true
+            WHEN awaits_client AND backend_xid IS NOT NULL THEN waited > '1s'
+            ELSE (awaits_client OR wait_event = 'SyncRep') AND waited > '10s'
+        END
+    ), holders (name, age, writes) AS (
+        SELECT name, age(backend_xid), true FROM sessions
+        UNION ALL SELECT name, age(backend_xmin), false FROM sessions WHERE (datname = current_database()) IS NOT false
+        UNION ALL SELECT 'the replication slot ' || slot_name, age(xmin), false FROM pg_replication_slots
+        UNION ALL SELECT 'the prepared transaction ' || gid, age(transaction), true FROM pg_prepared_xacts
+    )
+    SELECT pid, name, is_own, awaits_client, next_xid, (
+        SELECT name FROM holders WHERE age >= greatest(1000, next_xid - $4) ORDER BY age DESC, writes DESC LIMIT 1
+    ) AS holder
+    FROM txid_snapshot_xmax(txid_current_snapshot()) AS next_xid LEFT JOIN abandoned ON true"#;
+
+/// What a member knows about the server's other sessions.
+#[derive(Default)]
+pub(crate) struct Sessions {
+    next_xid: AtomicI64,
+    /// Names what holds back vacuum. Never held while another lock is taken.
+    pub(crate) warning: Mutex<Option<String>>,
+    has_failed: AtomicBool,
+}
+
+impl Sessions {
+    /// Makes a survey if one is due. `tag` is in the names of the connection and of its predecessors. Fails only if the
+    /// connection does.
+    pub(crate) async fn tend(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
+        if connection.surveyed_at.is_some_and(|at| at.elapsed() < INTERVAL) {
+            return Ok(());
+        }
+        connection.surveyed_at = Some(Instant::now());
+        match self.survey(connection, tag).await {
+            Err(error) if error.kind == ErrorKind::Unreachable => return Err(error),
+            Err(error) if !self.has_failed.swap(true, Ordering::Relaxed) => {
+                warn!(error = %error.cause, "can't end abandoned sessions of PostgreSQL, so they may block writes");
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn survey(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
+        let previous = Value::Number(self.next_xid.load(Ordering::Relaxed));
+        let values = [Value::Text(tag), Value::Flag(connection.is_direct()), Value::Text(MARK), previous];
+        for row in connection.query(SURVEY, &values).await? {
+            self.next_xid.store(get(&row, "next_xid")?, Ordering::Relaxed);
+            self.report(get(&row, "holder")?);
+            let Some(process) = get::<Option<i32>>(&row, "pid")? else { continue };
+            // Pgpool-II may take the end of a session for a failure of the server, unless it sees the id as a constant.
+            let end = if connection.is_direct() || get(&row, "awaits_client")? { "terminate" } else { "cancel" };
+            let sql = format!(
+                "SELECT set_config('role', 'none', true), set_config('client_min_messages', 'error', true),
+                    pg_{end}_backend({process})"
+            );
+            connection.run_script(&sql).await?;
+            if !get::<bool>(&row, "is_own")? {
+                let session: &str = get(&row, "name")?;
+                warn!(session, "ended a session of PostgreSQL whose member was cut off or has given up");
+            }
+        }
+        Ok(())
+    }
+
+    fn report(&self, holder: Option<&str>) {
+        let warning = holder.map(|holder| format!("{holder} holds back vacuum in PostgreSQL"));
+        if std::mem::replace(&mut *self.warning.lock(), warning.clone()) != warning {
+            match warning {
+                Some(warning) => warn!("{warning}: writes get slower until it ends"),
+                None => info!("nothing holds back vacuum in PostgreSQL any more"),
+            }
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! TLS by rustls, with libpq's rules for certificates.
+
+use std::io;
+use std::sync::Arc;
+
+use aws_lc_rs::digest;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore, SignatureScheme};
+use x509_parser::certificate::X509Certificate;
+
+use crate::postgres::settings::{File, Host, SettingsError, SslMode, TlsSettings, invalid};
+use crate::postgres::socket::Socket;
+
+/// Reads the files of the settings. Returns `None` if connections to this host aren't encrypted. Blocks on the disk.
+pub(crate) fn configure(settings: &TlsSettings, host: &Host) -> Result<Option<Arc<ClientConfig>>, SettingsError> {
+    if settings.mode == SslMode::Disable || host.socket().is_some() {
+        return Ok(None);
+    }
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let verifier = Verifier {
+        trust: Trust::load(settings, &provider)?,
+        checks_name: settings.mode == SslMode::VerifyFull,
+        algorithms: provider.signature_verification_algorithms,
+    };
+    let identity = identity(settings, &provider)?;
+    let versions = if settings.needs_tls13 { &[&rustls::version::TLS13][..] } else { rustls::ALL_VERSIONS };
+    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
+    let builder = builder.map_err(|_| invalid("ssl_min_protocol_version", "a version that rustls supports"))?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let mut config = match identity {
+        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+        None => builder.with_no_client_auth(),
+    };
+    config.enable_sni = settings.sends_name;
+    config.resumption = Resumption::disabled();
+    Ok(Some(Arc::new(config)))
+}
+
+/// Returns the items of a PEM file, or nothing if it is a default file that isn't there.
+fn read_pem<T: PemObject>(file: &File) -> Result<Vec<T>, SettingsError> {
+    let Some(pem) = file.read()? else { return Ok(Vec::new()) };
+    // The parser's errors quote lines of the file, which may be a key.
+    match T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>() {
+        Ok(items) if !items.is_empty() => Ok(items),
+        _ => Err(file.unusable("it isn't in PEM format, is encrypted, or contains something else")),
+    }
+}
+
+/// Returns the client's certificate, if it has one.
+fn identity(settings: &TlsSettings, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, SettingsError> {
+    let chain = read_pem(&settings.certificate)?;
+    if chain.is_empty() {
+        return Ok(None);
+    }
+    let key: Option<PrivateKeyDer<'_>> = read_pem(&settings.key)?.pop();
+    let key = key.ok_or_else(|| invalid("sslkey", "the file with the key of `sslcert`"))?;
+    let key = provider.key_provider.load_private_key(key).map_err(|error| settings.key.unusable(error))?;
+    let identity = CertifiedKey::new(chain, key);
+    // Other errors mean that rustls can't parse the certificate, which the server may accept all the same.
+    if identity.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+        return Err(settings.key.unusable("it isn't the key of `sslcert`"));
+    }
+    Ok(Some(identity))
+}
+
+/// The authorities that must have signed the server's certificate.
+#[derive(Debug)]
+struct Trust {
+    certificates: Vec<CertificateDer<'static>>,
+    chains: Arc<WebPkiServerVerifier>,
+}
+
+impl Trust {
+    /// Returns `None` if any certificate is accepted. As in libpq, every mode uses a file of authorities that is there.
+    fn load(settings: &TlsSettings, provider: &Arc<CryptoProvider>) -> Result<Option<Trust>, SettingsError> {
+        let certificates = match &settings.authorities {
+            Some(file) => read_pem(file)?,
+            None => rustls_native_certs::load_native_certs().certs,
+        };
+        if certificates.is_empty() && settings.mode < SslMode::VerifyCa {
+            return Ok(None);
+        }
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        if roots.is_empty() {
+            return Err(invalid("sslrootcert", "a file with the server's authority, or `system` if that trusts any"));
+        }
+        let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
+        let chains = chains.with_crls(read_pem(&settings.revoked)?).build();
+        Ok(Some(Trust { certificates, chains: chains.map_err(|error| settings.revoked.unusable(error))? }))
+    }
+}
+
+/// Follows libpq, which differs from etcd in each step: it accepts X.509 version 1 and common names, and trusts a listed
+/// certificate only if that is self-signed. So this can't be the verifier for members and clients.
+#[derive(Debug)]
+struct Verifier {
+    trust: Option<Trust>,
+    checks_name: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        further: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        use CertificateError::{NotValidForName, NotValidForNameContext};
+
+        let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+        let parsed = parse(certificate)?;
+        if trust.certificates.contains(certificate) && parsed.issuer().as_raw() == parsed.subject().as_raw() {
+            // `openssl req -x509` makes such certificates, which webpki refuses since they are authorities.
+            if !parsed.validity().is_valid() {
+                return Err(CertificateError::Expired.into());
+            }
+        } else {
+            match trust.chains.verify_server_cert(certificate, further, name, ocsp, now) {
+                // The name is checked last.
+                Ok(_) | Err(rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if self.checks_name && !has_only_common_name(&parsed, &name.to_str()) {
+            verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let key = public_key(certificate)?;
+        let key = webpki::RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
+        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        let mut algorithms = of_scheme.flat_map(|(_, algorithms)| *algorithms);
+        if algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
+    x509_parser::parse_x509_certificate(certificate).map(|(_, parsed)| parsed).or(Err(CertificateError::BadEncoding))
+}
+
+/// Unlike webpki, also reads certificates of X.509 version 1, which the commands in PostgreSQL's manual make.
+fn public_key<'a>(certificate: &'a CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'a>, CertificateError> {
+    Ok(parse(certificate)?.tbs_certificate.subject_pki.raw.into())
+}
+
+/// Returns whether a certificate has no alternative names, and a common name that matches `host`.
+fn has_only_common_name(certificate: &X509Certificate<'_>, host: &str) -> bool {
+    let Some(Ok(name)) = certificate.subject().iter_common_name().next().map(|name| name.as_str()) else {
+        return false;
+    };
+    let matches = match (name.strip_prefix("*."), host.split_once('.')) {
+        (Some(domain), Some((_, of_host))) => domain.eq_ignore_ascii_case(of_host),
+        _ => name.eq_ignore_ascii_case(host),
+    };
+    matches && matches!(certificate.subject_alternative_name(), Ok(None))
+}
+
+/// Returns the hash by which SCRAM proves that both sides see the same certificate (RFC 5929).
+fn end_point_hash(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
+    // The hash of the certificate's signature by RSA or ECDSA, but at least SHA-256.
+    let algorithm = match &*parse(certificate).ok()?.signature_algorithm.algorithm.to_id_string() {
+        "1.2.840.113549.1.1.5" | "1.2.840.113549.1.1.11" | "1.2.840.10045.4.3.2" => &digest::SHA256,
+        "1.2.840.113549.1.1.12" | "1.2.840.10045.4.3.3" => &digest::SHA384,
+        "1.2.840.113549.1.1.13" | "1.2.840.10045.4.3.4" => &digest::SHA512,
+        _ => return None,
+    };
+    Some(digest::digest(algorithm, certificate).as_ref().to_vec())
+}
+
+/// Performs the handshake, after the server has agreed to it.
+pub(crate) async fn encrypt(plain: Socket, config: Arc<ClientConfig>, host: &str) -> io::Result<Socket> {
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let stream = tokio_rustls::TlsConnector::from(config).connect(name, plain.stream).await?;
+    let certificate_hash = stream.get_ref().1.peer_certificates().and_then(|chain| end_point_hash(chain.first()?));
+    Ok(Socket { stream: Box::new(stream), certificate_hash })
+}

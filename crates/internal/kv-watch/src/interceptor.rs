@@ -1,0 +1,295 @@
+//! Checks calls before they reach their service: clients may require a leader, a learner serves few methods, and
+//! clients may have to authenticate.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::WeakShared;
+use http::{Extensions, HeaderMap, HeaderName};
+use parking_lot::Mutex;
+use stentor_node::{Accounts, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
+use stentor_proto::EtcdError;
+use stentor_proto::grpc::{Access, Learner, MethodKind, methods};
+use stentor_state::Caller;
+use stentor_state::auth::Request;
+use stentor_transport::{Admitted, CallInfo, CertificateName, Interceptor, Interruption, Refusal};
+use tonic::{Code, Status};
+
+use crate::metrics::ClientMetrics;
+
+/// Metadata key with the API version of the client.
+const CLIENT_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+
+/// Metadata key with which clients require a member that has a leader.
+const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+
+/// Metadata key of calls that a proxy has forwarded, such as etcd's JSON gateway or a relay: the certificate of the
+/// connection belongs to the proxy and doesn't identify the caller.
+const FORWARDED: HeaderName = HeaderName::from_static("grpcgateway-accept");
+
+/// Status with which streams are ended if there is no leader, so that clients reconnect to another member.
+const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
+
+/// Time for which a watch may outlast the leader on a journal. Managed databases take 30 s or more to fail over.
+const FAILOVER_TIME: Duration = Duration::from_secs(60);
+
+/// How long a stream continues without a leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// The client doesn't require a leader.
+    Unlimited,
+    /// A few election timeouts, as in etcd.
+    Election,
+    /// [`FAILOVER_TIME`], in silence. The other members probably lack the database too, and Kubernetes lists all keys
+    /// again when a watch ends.
+    Failover,
+}
+
+impl Patience {
+    pub(crate) fn of(local: &Local, path: &str, headers: &HeaderMap) -> Patience {
+        // Our own client resumes its watches, so it loses nothing by trying another member early.
+        let agent = || headers.get(http::header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+        if !asks_for_leader(headers) {
+            Patience::Unlimited
+        } else if local.is_on_journal() && path == "/etcdserverpb.Watch/Watch" && !agent().contains("stentor-client/") {
+            Patience::Failover
+        } else {
+            Patience::Election
+        }
+    }
+}
+
+/// Returns the interceptor for all client calls. If `node` is a learner, it serves watches and serializable reads only
+/// with `learner_serves`.
+pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics>) -> Interceptor {
+    let gate = Gate {
+        reads: node.reads.clone(),
+        accounts: node.accounts.clone(),
+        local: node.local.clone(),
+        leader: node.leadership.watch(),
+        learner_serves,
+        interruptions: Mutex::default(),
+    };
+    Interceptor::new(move |call| {
+        let version = client_version(call.headers).map_err(Status::from)?;
+        if let Some(kind) = call.kind {
+            metrics.received(kind, version);
+        }
+        gate.check(call)?;
+        let mut admitted = Admitted::default();
+        if let Some(caller) = gate.caller(call)? {
+            admitted.extensions.insert(caller);
+        }
+        if call.kind.is_some_and(MethodKind::server_streams) {
+            admitted.interruption = Some(gate.lost(call));
+        }
+        Ok(admitted)
+    })
+}
+
+/// Returns the caller of a request, as determined by the [`interceptor`].
+pub fn caller(extensions: &Extensions) -> Caller {
+    extensions.get().cloned().unwrap_or_default()
+}
+
+/// Returns the API version of the client.
+///
+/// # Errors
+/// Returns an error if the version is not text.
+fn client_version(headers: &HeaderMap) -> Result<Option<&str>, EtcdError> {
+    let version = headers.get(CLIENT_VERSION).map(|version| std::str::from_utf8(version.as_bytes()));
+    version.transpose().map_err(|_| EtcdError::InvalidClientAPIVersion)
+}
+
+/// Determines which methods the member can serve at the moment, and who may call them.
+struct Gate {
+    local: Arc<Local>,
+    reads: Arc<Reads>,
+    accounts: Arc<Accounts>,
+    leader: LeaderWatch,
+    learner_serves: bool,
+    /// The futures that open streams share, by their [`Patience`] and whether they survive a dispute. Each
+    /// takes two kilobytes, which is too much for every idle stream.
+    interruptions: Mutex<[[Option<WeakShared<Interruption>>; 2]; 3]>,
+}
+
+impl Gate {
+    /// Returns the caller, or `None` if authentication is disabled or the method doesn't need it.
+    ///
+    /// A member that lags behind may not know a new user, token or role yet. It then catches up and checks again.
+    fn caller(&self, call: CallInfo<'_>) -> Result<Option<Caller>, Refusal> {
+        let access = methods::find(call.path).map(|method| method.access);
+        let Some(access) = access.filter(|access| *access != Access::Public) else { return Ok(None) };
+        let view = self.local.view();
+        if !view.auth().is_enabled() {
+            return Ok(None);
+        }
+        let caller = match identify(&self.accounts, call) {
+            Ok(caller) => caller,
+            Err(TokenError::Invalid) => Caller::Unidentified(EtcdError::InvalidAuthToken),
+            Err(TokenError::NotAppliedYet) => return Err(self.retry(EtcdError::InvalidAuthToken)),
+        };
+        let request = match access {
+            Access::Public | Access::ByService => return Ok(Some(caller)),
+            Access::User => Request::Any,
+            Access::Administrator => Request::Administration,
+        };
+        match view.authorize(&caller, &request) {
+            Ok(()) => Ok(Some(caller)),
+            Err(refusal) if caller.user().is_none() => Err(Status::from(refusal).into()),
+            Err(refusal) => Err(self.retry(refusal)),
+        }
+    }
+
+    fn retry(&self, refusal: EtcdError) -> Refusal {
+        let reads = self.reads.clone();
+        // If this fails, the call is refused.
+        Refusal::Retry(refusal.into(), async move { drop(reads.catch_up().await) }.boxed())
+    }
+
+    /// # Errors
+    /// Returns [`Integrity::REFUSAL`], [`Integrity::DISPUTE`], `NoLeader` or `NotSupportedForLearner` if the member
+    /// can't serve the method.
+    fn check(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Result<(), Status> {
+        self.local.integrity.check().map_err(ProposeError::from)?;
+        if self.local.integrity.is_disputed() && !is_served_in_dispute(path) {
+            let (code, message) = Integrity::DISPUTE;
+            return Err(Status::new(code, message));
+        }
+        if !self.leader.has_current_lineage() || (asks_for_leader(headers) && !self.leader.has_leader()) {
+            return Err(EtcdError::NoLeader.into());
+        }
+        if self.local.is_learner() && !learner_serves(path, self.learner_serves) {
+            return Err(EtcdError::NotSupportedForLearner.into());
+        }
+        Ok(())
+    }
+
+    /// Ends a stream when its client should reconnect to another member: when the leader is lost, for clients that
+    /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member, and when
+    /// its data is damaged or disputed.
+    fn lost(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Interruption {
+        let patience = Patience::of(&self.local, path, headers);
+        let survives_dispute = is_served_in_dispute(path);
+        let known = &mut self.interruptions.lock()[patience as usize][usize::from(survives_dispute)];
+        let pending = known.as_ref().and_then(WeakShared::upgrade).filter(|shared| shared.peek().is_none());
+        let shared = pending.unwrap_or_else(|| self.interruption(patience, survives_dispute).shared());
+        *known = shared.downgrade();
+        shared.boxed()
+    }
+
+    fn interruption(&self, patience: Patience, survives_dispute: bool) -> Interruption {
+        let leader = self.leader.clone();
+        let refused = self.leader.clone().refused();
+        let damaged = self.local.integrity.damaged();
+        let disputed = self.local.integrity.disputed();
+        let lost = async move {
+            match patience {
+                Patience::Unlimited => leader.halted().await,
+                Patience::Election => leader.lost().await,
+                Patience::Failover => leader.lost_for(FAILOVER_TIME).await,
+            }
+        };
+        // Otherwise one stream that has used up its budget would wake all others.
+        Box::pin(tokio::task::unconstrained(async move {
+            tokio::select! {
+                biased;
+                _ = damaged => Integrity::REFUSAL,
+                () = disputed, if !survives_dispute => Integrity::DISPUTE,
+                () = lost => NO_LEADER,
+                () = refused => NO_LEADER,
+            }
+        }))
+    }
+}
+
+/// Returns whether the method at `path` is served while the data is disputed: what an operator needs to end the dispute,
+/// and what keeps leases from expiring meanwhile.
+fn is_served_in_dispute(path: &str) -> bool {
+    const SERVED: [&str; 5] = [
+        "/etcdserverpb.Cluster/",
+        "/etcdserverpb.Maintenance/",
+        "/etcdserverpb.Auth/Authenticate",
+        "/etcdserverpb.Lease/LeaseKeepAlive",
+        "/grpc.",
+    ];
+    SERVED.iter().any(|served| path.starts_with(served))
+}
+
+/// Returns whether a learner serves the method at `path`. `is_allowed` is the setting `--learner-serves`.
+fn learner_serves(path: &str, is_allowed: bool) -> bool {
+    match methods::find(path).map(|method| method.learner) {
+        Some(Learner::Serves) => true,
+        Some(Learner::IfAllowed) => is_allowed,
+        Some(Learner::Refuses) => false,
+        None => !path.starts_with("/etcdserverpb."),
+    }
+}
+
+/// Returns the caller according to its token or, if there is none, its certificate. Authentication must be enabled.
+///
+/// # Errors
+/// Returns a [`TokenError`] if the token identifies no user.
+fn identify(accounts: &Accounts, call: CallInfo<'_>) -> Result<Caller, TokenError> {
+    match token(call.headers) {
+        Some(token) => Ok(accounts.identify(token)?.unwrap_or_default()),
+        None => Ok(match call.extensions.get::<CertificateName>() {
+            Some(CertificateName(name)) if !name.is_empty() && !call.headers.contains_key(FORWARDED) => {
+                Caller::named(name.clone())
+            }
+            _ => Caller::Anonymous,
+        }),
+    }
+}
+
+/// Returns the name of the calling user, if authentication is enabled and the user is known.
+pub fn user(accounts: &Accounts, call: CallInfo<'_>) -> Option<Arc<str>> {
+    match identify(accounts, call) {
+        Ok(Caller::User(identity)) if accounts.is_enabled() => Some(identity.name),
+        _ => None,
+    }
+}
+
+/// Returns the token of a call: the metadata `token`, or `authorization`, which the JSON gateway of etcd uses.
+fn token(headers: &HeaderMap) -> Option<&str> {
+    let token = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))?.to_str().ok()?;
+    Some(token.strip_prefix("Bearer ").unwrap_or(token))
+}
+
+fn asks_for_leader(headers: &HeaderMap) -> bool {
+    headers.get(HAS_LEADER).is_some_and(|value| value.as_bytes() == b"true")
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn non_ascii_client_versions_are_refused() {
+        let version = |bytes: &[u8]| {
+            let headers = HeaderMap::from_iter([(CLIENT_VERSION, HeaderValue::from_bytes(bytes).unwrap())]);
+            client_version(&headers).map(|version| version.map(str::to_owned))
+        };
+        assert_eq!(version(b"3.\xff"), Err(EtcdError::InvalidClientAPIVersion));
+        assert_eq!(version("3.7 – or so".as_bytes()), Ok(Some("3.7 – or so".to_owned())));
+        assert_eq!(client_version(&HeaderMap::new()), Ok(None));
+    }
+
+    #[test]
+    fn learners_serve_few_of_etcds_methods() {
+        let serves = |path| [false, true].map(|is_allowed| learner_serves(path, is_allowed));
+        assert_eq!(serves("/etcdserverpb.KV/Range"), [true, true]);
+        assert_eq!(serves("/etcdserverpb.Watch/Watch"), [false, true]);
+        assert_eq!(serves("/etcdserverpb.KV/Put"), [false, false]);
+        assert_eq!(serves("/grpc.health.v1.Health/Check"), [true, true]);
+    }
+
+    #[test]
+    fn a_lost_leader_has_etcds_error() {
+        let (code, text) = NO_LEADER;
+        assert_eq!((code, text), (Status::from(EtcdError::NoLeader).code(), EtcdError::NoLeader.text()));
+    }
+}

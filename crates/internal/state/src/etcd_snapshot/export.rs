@@ -1,0 +1,111 @@
+//! Writes snapshots for etcd.
+
+use std::io::{self, Read, Seek, Write};
+
+use bytes::Bytes;
+use prost::Message;
+use stentor_mvcc::snapshot::{Content, RestoreError, SnapshotContents};
+use stentor_mvcc::{ChangeId, Record};
+use stentor_proto::Revision;
+use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::storagepb::SnapshotHeader;
+
+use crate::etcd_snapshot::bbolt::Writer;
+use crate::etcd_snapshot::schema::{
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, ChangeKey, FINISHED_COMPACTION, KEY,
+    LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACTION,
+};
+use crate::snapshot::TableRows;
+
+/// Error while exporting a snapshot.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExportError {
+    /// The snapshot can't be read.
+    #[error(transparent)]
+    Snapshot(#[from] RestoreError),
+    /// The database can't be written.
+    #[error("writing the database failed: {0}")]
+    Write(#[from] io::Error),
+}
+
+/// Writes a snapshot of Stentor as the database file of etcd 3.4 or later, without a hash at its end. `database` must be
+/// empty. Returns the header of the snapshot.
+///
+/// # Errors
+/// The snapshot is invalid, or writing failed.
+pub fn export(snapshot: impl Read, database: impl Write + Seek) -> Result<SnapshotHeader, ExportError> {
+    let mut contents = SnapshotContents::open(snapshot)?;
+    let header = contents.header().clone();
+    let mut writer = Writer::new(database)?;
+    let mut rows = TableRows::default();
+    let mut history = writer.bucket(KEY)?;
+    let mut last_revision = 0;
+    for content in &mut contents {
+        match content? {
+            Content::ExtensionRecord { key, value } => rows.add_record(&key, value)?,
+            Content::Change(record) => {
+                last_revision = record.id.revision.get();
+                let key = ChangeKey { id: record.id, is_delete: record.is_delete() };
+                history.put(&key.encode(), &value(&record))?;
+            }
+        }
+    }
+    if header.revision > last_revision.max(1) {
+        // etcd derives the revision from the last entry. Its own tool also adds an empty one to raise the revision.
+        history.put(&ChangeKey { id: change_id(header.revision)?, is_delete: false }.encode(), b"")?;
+    }
+    history.finish()?;
+
+    let mut pairs = Vec::new();
+    if header.compacted_revision >= 0 {
+        let compacted = ChangeKey { id: change_id(header.compacted_revision)?, is_delete: false }.encode();
+        pairs = vec![(FINISHED_COMPACTION.to_vec(), compacted.clone()), (SCHEDULED_COMPACTION.to_vec(), compacted)];
+    }
+    fill(&mut writer, META, pairs)?;
+    fill_tables(&mut writer, rows)?;
+    // etcd requires all of its buckets.
+    for name in [ALARM, CLUSTER, MEMBERS, MEMBERS_REMOVED] {
+        fill(&mut writer, name, Vec::new())?;
+    }
+    writer.finish()?;
+    Ok(header)
+}
+
+/// Returns the first change of a revision.
+fn change_id(revision: i64) -> Result<ChangeId, RestoreError> {
+    let revision = Revision::new(revision).ok_or_else(|| RestoreError::Damaged("a revision is negative".to_owned()))?;
+    Ok(revision.into())
+}
+
+/// Returns the value of a change in etcd's history.
+fn value(record: &Record) -> Bytes {
+    if record.is_delete() {
+        return KeyValue { key: record.key_bytes(), ..KeyValue::default() }.encode_to_vec().into();
+    }
+    record.encoded_pair().clone()
+}
+
+/// Writes leases, users and roles.
+fn fill_tables<F: Write + Seek>(writer: &mut Writer<F>, rows: TableRows) -> io::Result<()> {
+    // etcd's message has the same fields.
+    let leases = rows.leases.iter().map(|lease| (lease.id.to_be_bytes().to_vec(), lease.encode_to_vec()));
+    fill(writer, LEASE, leases.collect())?;
+    let auth = rows.auth.unwrap_or_default();
+    let enabled = vec![u8::from(auth.enabled)];
+    let revision = auth.revision.max(1).to_be_bytes().to_vec();
+    fill(writer, AUTH, vec![(AUTH_ENABLED.to_vec(), enabled), (AUTH_REVISION.to_vec(), revision)])?;
+    let users = rows.users.into_iter().filter_map(|user| user.user);
+    fill(writer, AUTH_USERS, users.map(|user| (user.name.to_vec(), user.encode_to_vec())).collect())?;
+    fill(writer, AUTH_ROLES, rows.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec())).collect())
+}
+
+/// Writes a small bucket.
+fn fill<F: Write + Seek>(writer: &mut Writer<F>, name: &str, mut pairs: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
+    pairs.sort_unstable();
+    let mut bucket = writer.bucket(name)?;
+    for (key, value) in pairs {
+        bucket.put(&key, &value)?;
+    }
+    bucket.finish()
+}

@@ -1,0 +1,332 @@
+//! Reads snapshots of etcd.
+
+use std::collections::{HashMap, HashSet};
+use std::io::{self, Read, Seek, Write};
+
+use bytes::Bytes;
+use prost::Message;
+use prost::encoding::encoded_len_varint;
+use stentor_mvcc::snapshot::SnapshotWriter;
+use stentor_mvcc::{ChangeId, Record};
+use stentor_proto::Revision;
+use stentor_proto::authpb::{Role, User};
+use stentor_proto::etcdserverpb::{AlarmMember, AlarmType};
+use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::snapshot::FORMAT;
+use stentor_proto::storagepb::{AuthRecord, LeaseRecord, SnapshotHeader, UserRecord};
+
+use crate::etcd_snapshot::bbolt::Database;
+use crate::etcd_snapshot::schema::{
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, CLUSTER_VERSION, ChangeKey,
+    FINISHED_COMPACTION, KEY, LEASE, META, SCHEDULED_COMPACTION, STORAGE_VERSION,
+};
+use crate::snapshot::TableRows;
+
+/// Newest supported version of etcd.
+const NEWEST: (u64, u64) = (3, 7);
+
+/// Error while reading a snapshot of etcd.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ImportError {
+    /// The file can't be read as a database.
+    #[error(transparent)]
+    Database(#[from] crate::etcd_snapshot::bbolt::Error),
+    /// The file is a database of another program.
+    #[error("the file is a bbolt database, but not one of etcd: it has no bucket {0:?}")]
+    NotOfEtcd(&'static str),
+    /// The snapshot was written by a newer version of etcd.
+    #[error("the snapshot was written by etcd {0}, but only versions up to {major}.{minor} are supported", major = NEWEST.0, minor = NEWEST.1)]
+    TooNew(String),
+    /// A record is invalid.
+    #[error("the snapshot is damaged: {0}")]
+    Damaged(String),
+    /// Writing the converted snapshot failed.
+    #[error("writing the snapshot failed: {0}")]
+    Write(#[source] io::Error),
+}
+
+fn damaged(detail: impl Into<String>) -> ImportError {
+    ImportError::Damaged(detail.into())
+}
+
+/// Problem of a snapshot that doesn't prevent its use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Warning {
+    /// This number of keys refer to leases that don't exist. They are imported without a lease, so they never expire,
+    /// as in etcd.
+    #[error("{0} keys refer to leases that no longer exist; they will never expire, as in etcd")]
+    KeysWithoutLease(u64),
+    /// A member of the cluster had raised the CORRUPT alarm.
+    #[error(
+        "the etcd cluster had raised the CORRUPT alarm: its members have different data, so compare this snapshot with \
+         those of the other members"
+    )]
+    Corrupt,
+}
+
+/// A snapshot of etcd, or the database file of one of its members.
+///
+/// Opening it reads and checks everything once. Memory use grows with the number of keys, but not with values or
+/// history.
+pub struct EtcdSnapshot<F> {
+    database: Database<F>,
+    header: SnapshotHeader,
+    rows: TableRows,
+    leases: HashSet<i64>,
+    keys: HashMap<Box<[u8]>, KeyState>,
+    warnings: Vec<Warning>,
+}
+
+/// State of a key while reading history.
+struct KeyState {
+    newest: ChangeId,
+    /// Lease of the newest change; 0 if there is none, or if the key was deleted.
+    lease: i64,
+    is_deleted: bool,
+    /// The last written change.
+    written: Option<ChangeId>,
+}
+
+impl<F: Read + Seek> EtcdSnapshot<F> {
+    /// Opens a snapshot. A hash at the end of the file is ignored.
+    ///
+    /// # Errors
+    /// Returns an [`ImportError`] if the file is not a valid snapshot of a supported version.
+    pub fn open(file: F) -> Result<EtcdSnapshot<F>, ImportError> {
+        let mut database = Database::open(file)?;
+        let version = database.version()?;
+        let compacted = database.compacted_revision()?;
+        let rows = database.rows()?;
+        let mut snapshot = EtcdSnapshot {
+            leases: rows.leases.iter().map(|lease| lease.id).collect(),
+            database,
+            header: SnapshotHeader {
+                format: FORMAT,
+                // An empty store has revision 1.
+                revision: compacted.unwrap_or_default().max(1),
+                compacted_revision: compacted.unwrap_or(-1),
+                server_version: version.map_or("etcd".to_owned(), |version| format!("etcd {version}")),
+                // The creation time is unknown, and all members of a new cluster need the same snapshot.
+                created_unix_ms: 0,
+                ..SnapshotHeader::default()
+            },
+            rows,
+            keys: HashMap::new(),
+            warnings: Vec::new(),
+        };
+        snapshot.scan()?;
+        if snapshot.database.has_corrupt_alarm()? {
+            snapshot.warnings.push(Warning::Corrupt);
+        }
+        Ok(snapshot)
+    }
+
+    /// Returns the header of the converted snapshot.
+    pub fn header(&self) -> &SnapshotHeader {
+        &self.header
+    }
+
+    /// Returns the problems that don't prevent the use of the snapshot.
+    pub fn warnings(&self) -> &[Warning] {
+        &self.warnings
+    }
+
+    /// Writes the snapshot in Stentor's format, without a hash at its end.
+    ///
+    /// # Errors
+    /// Reading or writing failed.
+    pub fn convert<W: Write>(mut self, out: W) -> Result<W, ImportError> {
+        let mut writer = SnapshotWriter::new(out, &self.header, self.rows.to_records()).map_err(ImportError::Write)?;
+        for entry in self.database.bucket(KEY)?.ok_or(ImportError::NotOfEtcd(KEY))? {
+            let mut change = Change::decode(entry?)?;
+            // Placeholders have no key.
+            let Some(state) = self.keys.get_mut(&change.pair.key[..]) else { continue };
+            if change.id == state.newest && !self.leases.contains(&change.pair.lease) {
+                change.pair.lease = 0;
+            }
+            let previous = state.written.replace(change.id);
+            writer.put(&change.record(previous)).map_err(ImportError::Write)?;
+        }
+        writer.finish().map_err(ImportError::Write)
+    }
+
+    /// Reads all of history to check it and to complete the header.
+    fn scan(&mut self) -> Result<(), ImportError> {
+        for entry in self.database.bucket(KEY)?.ok_or(ImportError::NotOfEtcd(KEY))? {
+            let change = Change::decode(entry?)?;
+            self.header.revision = self.header.revision.max(change.id.revision.get());
+            if change.is_placeholder() {
+                continue;
+            }
+            self.header.logical_bytes += change.record(None).logical_bytes();
+            let Change { id, is_delete, pair } = change;
+            match self.keys.get_mut(&pair.key[..]) {
+                Some(state) => (state.newest, state.is_deleted, state.lease) = (id, is_delete, pair.lease),
+                None => {
+                    let state = KeyState { newest: id, is_deleted: is_delete, lease: pair.lease, written: None };
+                    self.keys.insert(pair.key[..].into(), state);
+                }
+            }
+        }
+        self.header.total_keys = self.keys.values().filter(|state| !state.is_deleted).count() as u64;
+        let mut without_lease = 0;
+        for state in self.keys.values().filter(|state| state.lease != 0 && !self.leases.contains(&state.lease)) {
+            without_lease += 1;
+            // `convert` omits the field: its tag in one byte, and the id.
+            self.header.logical_bytes -= 1 + encoded_len_varint(state.lease as u64) as u64;
+        }
+        if without_lease > 0 {
+            self.warnings.push(Warning::KeysWithoutLease(without_lease));
+        }
+        Ok(())
+    }
+}
+
+/// Time of all changes, since etcd doesn't store it.
+const UNKNOWN_TIME: u64 = 0;
+
+/// Entry of etcd's history.
+struct Change {
+    id: ChangeId,
+    is_delete: bool,
+    /// Only has a key if this is a delete.
+    pair: KeyValue,
+}
+
+impl Change {
+    fn decode((key, value): (Bytes, Bytes)) -> Result<Change, ImportError> {
+        let ChangeKey { id, is_delete } =
+            ChangeKey::decode(&key).ok_or_else(|| damaged(format!("{} is not a revision", key.escape_ascii())))?;
+        let pair = KeyValue::decode(value).map_err(|_| damaged(format!("the pair of change {id} is malformed")))?;
+        let change = Change { id, is_delete, pair };
+        let pair = &change.pair;
+        let is_valid = id.revision > Revision::ZERO
+            && if is_delete {
+                *pair == KeyValue { key: pair.key.clone(), ..KeyValue::default() } && !pair.key.is_empty()
+            } else {
+                let revisions = 1..=id.revision.get();
+                let is_put = pair.mod_revision == id.revision.get() && revisions.contains(&pair.create_revision);
+                is_put && pair.version >= 1 && !pair.key.is_empty() || change.is_placeholder()
+            };
+        if is_valid { Ok(change) } else { Err(damaged(format!("change {id} is invalid"))) }
+    }
+
+    /// Returns whether this is an empty entry, which `etcdutl snapshot restore --bump-revision` writes to raise the
+    /// revision.
+    fn is_placeholder(&self) -> bool {
+        self.pair == KeyValue::default()
+    }
+
+    fn record(&self, previous: Option<ChangeId>) -> Record {
+        match self.is_delete {
+            true => Record::delete(self.id, UNKNOWN_TIME, previous, self.pair.key.clone()),
+            false => Record::put(self.id, UNKNOWN_TIME, previous, &self.pair),
+        }
+    }
+}
+
+/// Reads only the leases, users and roles of a snapshot of etcd.
+///
+/// # Errors
+/// Returns an [`ImportError`] if the file is not a valid snapshot of a supported version.
+pub fn read_tables(file: impl Read + Seek) -> Result<TableRows, ImportError> {
+    let mut database = Database::open(file)?;
+    database.version()?;
+    if database.bucket(KEY)?.is_none() {
+        return Err(ImportError::NotOfEtcd(KEY));
+    }
+    database.rows()
+}
+
+fn is_name(name: &[u8]) -> bool {
+    std::str::from_utf8(name).is_ok()
+}
+
+/// Reads the small buckets of etcd.
+impl<F: Read + Seek> Database<F> {
+    /// Returns the pairs of a small bucket, which may be missing.
+    fn pairs(&mut self, name: &str) -> Result<Vec<(Bytes, Bytes)>, ImportError> {
+        Ok(self.bucket(name)?.into_iter().flatten().collect::<Result<_, _>>()?)
+    }
+
+    fn get(&mut self, name: &str, key: &[u8]) -> Result<Option<Bytes>, ImportError> {
+        Ok(self.pairs(name)?.into_iter().find(|(found, _)| found == key).map(|(_, value)| value))
+    }
+
+    /// Returns the version of etcd that wrote the snapshot, if it is stored. Refuses newer ones than supported.
+    fn version(&mut self) -> Result<Option<String>, ImportError> {
+        // The version of the cluster can be lower than that of the data, after an upgrade of some members.
+        let stored = match self.get(META, STORAGE_VERSION)? {
+            Some(version) => Some(version),
+            None => self.get(CLUSTER, CLUSTER_VERSION)?,
+        };
+        let Some(stored) = stored else { return Ok(None) };
+        let parse = || {
+            let text = std::str::from_utf8(&stored).ok()?;
+            let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
+            Some((text, (numbers.next()??, numbers.next()??)))
+        };
+        let (text, version) = parse().ok_or_else(|| damaged(format!("{} is not a version", stored.escape_ascii())))?;
+        if version > NEWEST { Err(ImportError::TooNew(text.to_owned())) } else { Ok(Some(text.to_owned())) }
+    }
+
+    fn compacted_revision(&mut self) -> Result<Option<i64>, ImportError> {
+        let mut compacted = None;
+        // A scheduled compaction already makes earlier revisions unreadable.
+        for key in [SCHEDULED_COMPACTION, FINISHED_COMPACTION] {
+            if let Some(value) = self.get(META, key)? {
+                let at = ChangeKey::decode(&value).ok_or_else(|| damaged("the compacted revision is malformed"))?;
+                compacted = compacted.max(Some(at.id.revision.get()));
+            }
+        }
+        Ok(compacted)
+    }
+
+    fn rows(&mut self) -> Result<TableRows, ImportError> {
+        let mut rows = TableRows::default();
+        for (id, lease) in self.pairs(LEASE)? {
+            // etcd's message has the same fields.
+            let lease = LeaseRecord::decode(lease).ok();
+            let lease = lease.filter(|lease| lease.id != 0 && lease.id.to_be_bytes() == id[..]);
+            rows.leases.push(lease.ok_or_else(|| damaged(format!("lease {} is malformed", id.escape_ascii())))?);
+        }
+        let is_enabled = self.get(AUTH, AUTH_ENABLED)?.is_some_and(|enabled| enabled == [1][..]);
+        let revision = match self.get(AUTH, AUTH_REVISION)? {
+            None => 1,
+            Some(bytes) => {
+                let bytes = bytes[..].try_into().map_err(|_| damaged("the revision of authentication is malformed"))?;
+                u64::from_be_bytes(bytes).max(1)
+            }
+        };
+        if revision > 1 {
+            let enabled_at_revision = if is_enabled { revision } else { 0 };
+            rows.auth = Some(AuthRecord { enabled: is_enabled, revision, enabled_at_revision });
+        }
+        for (name, user) in self.pairs(AUTH_USERS)? {
+            let user = User::decode(user).ok().filter(|user| is_name(&name) && user.name == name);
+            let mut user = user.ok_or_else(|| damaged(format!("user {} is malformed", name.escape_ascii())))?;
+            user.roles.sort_unstable();
+            // Like etcd, refuse signed tokens from before the last change.
+            rows.users.push(UserRecord { user: Some(user), credentials_revision: revision });
+        }
+        for (name, role) in self.pairs(AUTH_ROLES)? {
+            let role = Role::decode(role).ok().filter(|role| is_name(&name) && role.name == name);
+            let mut role = role.ok_or_else(|| damaged(format!("role {} is malformed", name.escape_ascii())))?;
+            role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
+            rows.roles.push(role);
+        }
+        Ok(rows)
+    }
+
+    fn has_corrupt_alarm(&mut self) -> Result<bool, ImportError> {
+        for (alarm, _) in self.pairs(ALARM)? {
+            let alarm = AlarmMember::decode(alarm).map_err(|_| damaged("an alarm is malformed"))?;
+            if alarm.alarm() == AlarmType::Corrupt {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,151 @@
+//! Maps times to revisions.
+//!
+//! Every record has its time, so history is its own index. The jumps of the cluster time divide it into *eras*. Within
+//! an era, times never decrease, and a binary search finds the revision of a time.
+//!
+//! Nobody knows whether the clock was wrong before a jump or after it. The current clock is believed, and so is each
+//! era whose later jumps cancel out.
+
+use stentor_proto::Revision;
+use stentor_proto::storagepb::ClockJump;
+
+use super::Timeline;
+use crate::View;
+use crate::history::Error;
+
+/// Difference in milliseconds up to which two clocks agree.
+pub const CLOCK_TOLERANCE_MS: i64 = 1_000;
+
+/// Distance in milliseconds within which a time may have been copied from a revision. People round to minutes.
+const COPIED_WITHIN_MS: u64 = 60_000;
+
+/// The revision that was the newest one at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Resolved {
+    /// The revision.
+    pub revision: Revision,
+    /// False if it may have been another one.
+    pub is_reliable: bool,
+}
+
+/// The part of history between two jumps of the cluster time.
+struct Era {
+    /// The newest revision when the era began, and when it ended.
+    began_at: i64,
+    ended_at: i64,
+    /// The time when the era began, and when it ended.
+    began_ms: u64,
+    ended_ms: u64,
+    /// True if its clock agrees with the current one.
+    is_believed: bool,
+}
+
+/// Returns all eras, newest first.
+fn eras(jumps: &[ClockJump]) -> Vec<Era> {
+    let mut eras = Vec::new();
+    let mut ended_at = i64::MAX;
+    let mut ended_ms = u64::MAX;
+    let mut jumped_ms = 0_i128;
+    // The first era begins with the empty store.
+    for jump in jumps.iter().rev().chain([&ClockJump::default()]) {
+        let is_believed = jumped_ms.abs() <= CLOCK_TOLERANCE_MS.into();
+        eras.push(Era { began_at: jump.revision, ended_at, began_ms: jump.to_unix_ms, ended_ms, is_believed });
+        ended_at = jump.revision;
+        ended_ms = jump.from_unix_ms;
+        jumped_ms += i128::from(jump.to_unix_ms) - i128::from(jump.from_unix_ms);
+    }
+    eras
+}
+
+/// A revision with the time at which it was made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stamp {
+    /// The revision.
+    pub revision: Revision,
+    /// Milliseconds since the Unix epoch; 0 if the time is unknown, as for an empty store.
+    pub unix_ms: u64,
+}
+
+impl Timeline<'_> {
+    /// Returns a revision with its time.
+    ///
+    /// # Errors
+    /// Returns [`Error::TooOld`] or [`Error::Future`] if keys can't be read at the revision.
+    pub fn stamp(&self, revision: Revision) -> Result<Stamp, Error> {
+        self.check(revision)?;
+        Ok(Stamp { revision, unix_ms: self.time_of(revision)?.unwrap_or(0) })
+    }
+
+    /// Returns the revision that was the newest one at a time, in milliseconds since the Unix epoch. `jumps` are those
+    /// of the store's clock, oldest first. Reads O(log n) records for each of them.
+    ///
+    /// # Errors
+    /// Returns [`Error::TooOld`] if the time is before the [oldest](Timeline::oldest) revision.
+    pub fn revision_at(&self, unix_ms: u64, jumps: &[ClockJump]) -> Result<Resolved, Error> {
+        let oldest = self.oldest()?;
+        let eras = eras(jumps);
+        let begun = || eras.iter().filter(|era| era.began_ms <= unix_ms);
+        let believed = begun().find(|era| era.is_believed && unix_ms <= era.ended_ms);
+        let era = believed.or_else(|| begun().next()).ok_or(Error::TooOld { oldest })?;
+        let revision = self.revision_in(era, unix_ms)?.ok_or(Error::TooOld { oldest })?;
+        // A restore or an import has left this state, and it isn't known when.
+        let is_timeless = revision > Revision::FIRST && revision == oldest.revision && oldest.unix_ms == 0;
+        // The time may belong to writes that were lost.
+        let precedes_skipped = self.is_skipped(revision.next())?;
+        let mut is_reliable = believed.is_some() && !is_timeless && !precedes_skipped;
+        for other in eras.iter().filter(|other| !other.is_believed) {
+            is_reliable = is_reliable && !self.has_revision_near(other, unix_ms)?;
+        }
+        Ok(Resolved { revision, is_reliable })
+    }
+
+    /// Returns the newest revision at a time by the clock of an era, unless that revision is no longer kept.
+    fn revision_in(&self, era: &Era, unix_ms: u64) -> Result<Option<Revision>, Error> {
+        search(self.oldest_revision(), self.newest(), |revision| match revision.get() {
+            number if number <= era.began_at => Ok(true),
+            number if number > era.ended_at => Ok(false),
+            _ => Ok(self.time_of(revision)?.is_some_and(|made| made <= unix_ms)),
+        })
+    }
+
+    /// Returns whether an era has a revision that is shown with about this time.
+    fn has_revision_near(&self, era: &Era, unix_ms: u64) -> Result<bool, Error> {
+        let found = self.revision_in(era, unix_ms.saturating_add(COPIED_WITHIN_MS))?;
+        let Some(found) = found.filter(|found| found.get() > era.began_at) else { return Ok(false) };
+        Ok(self.time_of(found)?.is_some_and(|made| made.abs_diff(unix_ms) <= COPIED_WITHIN_MS))
+    }
+
+    /// Returns the time of a readable revision. If it has no changes, such as a revision that a restore has skipped,
+    /// the next change counts, if there is one. An oldest revision without changes has no known time.
+    fn time_of(&self, revision: Revision) -> Result<Option<u64>, Error> {
+        if revision <= self.oldest_revision() {
+            return Ok(Some(self.oldest()?.unix_ms));
+        }
+        Ok(self.records_from(revision.into())?.next().transpose()?.map(|record| record.time_unix_ms))
+    }
+}
+
+/// Returns the start of a history: `revision` with its time. The store must still have the changes of that revision.
+pub(crate) fn oldest_from(view: &View, revision: Revision) -> Result<Stamp, crate::Error> {
+    if revision <= Revision::FIRST {
+        return Ok(Stamp { revision: Revision::FIRST, unix_ms: 0 });
+    }
+    let first = view.records_between(revision.into(), revision.next().into())?.next().transpose()?;
+    Ok(Stamp { revision, unix_ms: first.map_or(0, |record| record.time_unix_ms) })
+}
+
+/// Returns the last revision from `oldest` to `newest` for which `was_made` is true. Determines it bit by bit.
+fn search(
+    oldest: Revision,
+    newest: Revision,
+    was_made: impl Fn(Revision) -> Result<bool, Error>,
+) -> Result<Option<Revision>, Error> {
+    let mut found = Revision::ZERO;
+    for bit in (0..i64::BITS - 1).rev() {
+        let Some(next) = Revision::new(found.get() | 1 << bit).filter(|next| *next <= newest) else { continue };
+        if next < oldest || was_made(next)? {
+            found = next;
+        }
+    }
+    Ok(Some(found).filter(|found| *found >= oldest))
+}

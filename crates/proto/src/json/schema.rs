@@ -1,0 +1,233 @@
+//! Tables of the messages, enums and methods of the protocol, built once from its file descriptors.
+//!
+//! The descriptors are compiled in. If they have something that can't be converted, the first use panics, and so does
+//! every test of the conversion.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use prost::Message as _;
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+
+use crate::FILE_DESCRIPTORS;
+
+/// Maximum number of fields of a message, so that a set of fields fits into an integer.
+const MAX_FIELDS: usize = 64;
+
+static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::new);
+
+struct Schema {
+    messages: Vec<Message>,
+    /// The names and numbers of each enum.
+    enums: Vec<Vec<(String, i32)>>,
+    methods: HashMap<String, Method>,
+}
+
+/// Identifies a message of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessageId(usize);
+
+/// Identifies an enum of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EnumId(usize);
+
+/// The messages of a gRPC method.
+#[derive(Clone, Copy, Debug)]
+pub struct Method {
+    /// The request.
+    pub input: MessageId,
+    /// The answer.
+    pub output: MessageId,
+    /// True if the client sends any number of messages.
+    pub client_streams: bool,
+    /// True if the server sends any number of messages.
+    pub server_streams: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(crate) name: String,
+    pub(crate) fields: Vec<Field>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Field {
+    pub(crate) number: u32,
+    /// Name in `proto/`, which JSON output uses.
+    pub(crate) name: String,
+    /// Name in lowerCamelCase, which JSON input may use as well.
+    pub(crate) json_name: String,
+    pub(crate) kind: Kind,
+    pub(crate) is_repeated: bool,
+    /// Index of the oneof that contains the field.
+    pub(crate) oneof: Option<u32>,
+}
+
+/// Type of a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Bool,
+    Int32,
+    Int64,
+    Uint32,
+    Uint64,
+    Fixed64,
+    String,
+    Bytes,
+    Enum(EnumId),
+    Message(MessageId),
+}
+
+impl Kind {
+    /// Returns whether the binary format stores values of this type as a varint.
+    pub(crate) fn is_varint(self) -> bool {
+        !matches!(self, Kind::Fixed64 | Kind::String | Kind::Bytes | Kind::Message(_))
+    }
+}
+
+impl Schema {
+    fn new() -> Schema {
+        let Ok(FileDescriptorSet { file: files }) = FileDescriptorSet::decode(FILE_DESCRIPTORS) else {
+            panic!("the file descriptors are damaged");
+        };
+        let mut declared = Declared::default();
+        for file in &files {
+            declared.add(file.package(), &file.message_type, &file.enum_type);
+        }
+        let mut methods = HashMap::new();
+        for file in &files {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    let method = Method {
+                        input: declared.message_id(method.input_type()),
+                        output: declared.message_id(method.output_type()),
+                        client_streams: method.client_streaming(),
+                        server_streams: method.server_streaming(),
+                    };
+                    methods.insert(path, method);
+                }
+            }
+        }
+        let messages = declared.messages.iter().map(|(name, message)| declared.message(name, message));
+        let enums = declared.enums.iter().map(|(_, declared)| {
+            declared.value.iter().map(|value| (value.name().to_owned(), value.number())).collect()
+        });
+        Schema { messages: messages.collect(), enums: enums.collect(), methods }
+    }
+}
+
+impl Method {
+    /// Returns the method with a gRPC path such as `/etcdserverpb.KV/Range`.
+    pub fn at(path: &str) -> Option<Method> {
+        SCHEMA.methods.get(path).copied()
+    }
+}
+
+impl MessageId {
+    /// Returns the message with a full name such as `etcdserverpb.PutRequest`.
+    pub fn named(name: &str) -> Option<MessageId> {
+        SCHEMA.messages.iter().position(|message| message.name == name).map(MessageId)
+    }
+
+    pub(crate) fn get(self) -> &'static Message {
+        &SCHEMA.messages[self.0]
+    }
+}
+
+impl Message {
+    /// Returns the field with this name in either spelling, and its index.
+    pub(crate) fn field_named(&self, name: &str) -> Option<(usize, &Field)> {
+        self.fields.iter().enumerate().find(|(_, field)| field.name == name || field.json_name == name)
+    }
+
+    pub(crate) fn field_numbered(&self, number: u32) -> Option<&Field> {
+        self.fields.iter().find(|field| field.number == number)
+    }
+}
+
+impl EnumId {
+    pub(crate) fn number(&self, name: &str) -> Option<i32> {
+        SCHEMA.enums[self.0].iter().find(|(known, _)| known == name).map(|(_, number)| *number)
+    }
+
+    pub(crate) fn name(&self, number: i32) -> Option<&str> {
+        SCHEMA.enums[self.0].iter().find(|(_, known)| *known == number).map(|(name, _)| name.as_str())
+    }
+}
+
+/// The declarations of all files with their full names. Their positions are their ids.
+#[derive(Default)]
+struct Declared<'d> {
+    messages: Vec<(String, &'d DescriptorProto)>,
+    enums: Vec<(String, &'d EnumDescriptorProto)>,
+}
+
+impl<'d> Declared<'d> {
+    fn add(&mut self, scope: &str, messages: &'d [DescriptorProto], enums: &'d [EnumDescriptorProto]) {
+        self.enums.extend(enums.iter().map(|declared| (format!("{scope}.{}", declared.name()), declared)));
+        for message in messages {
+            let name = format!("{scope}.{}", message.name());
+            self.add(&name, &message.nested_type, &message.enum_type);
+            self.messages.push((name, message));
+        }
+    }
+
+    fn message_id(&self, name: &str) -> MessageId {
+        MessageId(position(&self.messages, name))
+    }
+
+    fn message(&self, name: &str, message: &DescriptorProto) -> Message {
+        assert!(message.field.len() <= MAX_FIELDS, "{name} has more than {MAX_FIELDS} fields");
+        Message { name: name.to_owned(), fields: message.field.iter().map(|field| self.field(field)).collect() }
+    }
+
+    fn field(&self, field: &FieldDescriptorProto) -> Field {
+        let kind = match field.r#type() {
+            Type::Bool => Kind::Bool,
+            Type::Int32 => Kind::Int32,
+            Type::Int64 => Kind::Int64,
+            Type::Uint32 => Kind::Uint32,
+            Type::Uint64 => Kind::Uint64,
+            Type::Fixed64 => Kind::Fixed64,
+            Type::String => Kind::String,
+            Type::Bytes => Kind::Bytes,
+            Type::Enum => Kind::Enum(EnumId(position(&self.enums, field.type_name()))),
+            Type::Message => Kind::Message(self.message_id(field.type_name())),
+            other => panic!("the field {} has the unsupported type {other:?}", field.name()),
+        };
+        Field {
+            number: field.number().unsigned_abs(),
+            name: field.name().to_owned(),
+            json_name: field.json_name().to_owned(),
+            kind,
+            is_repeated: field.label() == Label::Repeated,
+            oneof: field.oneof_index.map(i32::unsigned_abs),
+        }
+    }
+}
+
+/// Resolves a reference to a type, which is its full name after a dot.
+fn position<D>(declared: &[(String, D)], reference: &str) -> usize {
+    let name = reference.trim_start_matches('.');
+    declared.iter().position(|(known, _)| known == name).unwrap_or_else(|| panic!("{name} is not declared"))
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn fields_have_their_types_and_both_names() {
+        let range = Method::at("/etcdserverpb.KV/Range").unwrap();
+        let request = range.input.get();
+        let (_, end) = request.field_named("rangeEnd").unwrap();
+        assert_eq!((end.number, end.name.as_str(), end.kind), (2, "range_end", Kind::Bytes));
+        assert!(request.field_named("RangeEnd").is_none());
+        let (_, order) = request.field_named("sort_order").unwrap();
+        let Kind::Enum(order) = order.kind else { panic!("{order:?}") };
+        assert_eq!((order.number("DESCEND"), order.name(1)), (Some(2), Some("ASCEND")));
+    }
+}

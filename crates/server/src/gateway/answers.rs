@@ -1,0 +1,159 @@
+//! Receives the answers of a call piece by piece, so that a large one is never in memory as a whole.
+
+use axum::body::Body;
+use bytes::{Buf as _, Bytes, BytesMut};
+use http::{HeaderMap, Request};
+use http_body_util::BodyExt as _;
+use prost::Message;
+use stentor_proto::grpc::framing::{PREFIX_BYTES, Prefix};
+use stentor_proto::json::to_json::{self, PieceWriter};
+use stentor_transport::{Charge, MemoryAccount};
+use tonic::{Code, Status};
+
+use crate::gateway::call::{self, Grpc};
+
+/// Approximate size in bytes of the pieces in which answers are converted.
+pub(crate) const PIECE_BYTES: usize = 32 << 10;
+
+/// The answers of a call. Dropping it cancels the call. Nothing is lost if the future of a method is dropped.
+#[derive(Debug)]
+pub(crate) struct Answers {
+    body: Body,
+    /// The part of the last frame that was not moved to `received` yet.
+    frame: Bytes,
+    /// Bytes that have not been taken.
+    received: BytesMut,
+    /// Number of bytes of the current answer that have not been taken.
+    left: usize,
+    has_ended: bool,
+    account: MemoryAccount,
+    /// Charge for the most that `frame` and `received` have held since both were last empty.
+    charge: Charge,
+}
+
+impl Answers {
+    /// Starts a call.
+    ///
+    /// # Errors
+    /// Returns the status of a call that was refused.
+    pub(crate) async fn of(grpc: Grpc, request: Request<Body>) -> Result<Answers, Status> {
+        let account = call::account(request.extensions());
+        let response = grpc.call(request).await;
+        // A call without answers may have its status in the headers.
+        let has_ended = checked(response.headers())?;
+        let frame = Bytes::new();
+        let received = BytesMut::new();
+        let charge = account.for_response();
+        Ok(Answers { body: response.into_body(), frame, received, left: 0, has_ended, account, charge })
+    }
+
+    /// Returns the account of the client.
+    pub(crate) fn account(&self) -> &MemoryAccount {
+        &self.account
+    }
+
+    /// Waits until the next answer begins. Returns its length in bytes, or `None` at the end of a successful call.
+    ///
+    /// # Errors
+    /// Returns the status of a failed call.
+    pub(crate) async fn next_length(&mut self) -> Result<Option<usize>, Status> {
+        loop {
+            if let Some(prefix) = Prefix::read(&self.received) {
+                return Ok(Some(prefix.length));
+            }
+            if !self.receive().await? {
+                return if self.received.is_empty() { Ok(None) } else { Err(cut()) };
+            }
+        }
+    }
+
+    /// Like [`Answers::next_length`], and makes that answer the current one. The previous one must have been taken.
+    pub(crate) async fn begin(&mut self) -> Result<Option<usize>, Status> {
+        let Some(length) = self.next_length().await? else { return Ok(None) };
+        self.received.advance(PREFIX_BYTES);
+        self.left = length;
+        Ok(Some(length))
+    }
+
+    /// Appends the next piece of the current answer to `json`. Returns whether that completes it.
+    ///
+    /// # Errors
+    /// Returns the status of a failed call.
+    pub(crate) async fn convert(&mut self, writer: &mut PieceWriter, json: &mut Vec<u8>) -> Result<bool, Status> {
+        let enough = json.len() + PIECE_BYTES;
+        loop {
+            let used = writer.push(&self.received, json).map_err(|_| malformed())?;
+            self.received.advance(used);
+            self.left -= used;
+            if writer.is_complete() || json.len() >= enough {
+                return Ok(writer.is_complete());
+            }
+            self.receive_more().await?;
+        }
+    }
+
+    /// Decodes the next field of the current answer into `message`. Returns false if there is none.
+    ///
+    /// # Errors
+    /// Returns the status of a failed call.
+    pub(crate) async fn merge_field(&mut self, message: &mut impl Message) -> Result<bool, Status> {
+        while self.left > 0 {
+            if let Some(length) = to_json::field_length(&self.received).map_err(|_| malformed())? {
+                self.left = self.left.checked_sub(length).ok_or_else(malformed)?;
+                message.merge(self.received.split_to(length).freeze()).map_err(|_| malformed())?;
+                return Ok(true);
+            }
+            self.receive_more().await?;
+        }
+        Ok(false)
+    }
+
+    /// Waits for more bytes of an answer.
+    async fn receive_more(&mut self) -> Result<(), Status> {
+        if self.receive().await? { Ok(()) } else { Err(cut()) }
+    }
+
+    /// Waits for more bytes. Returns false at the end of a successful call.
+    async fn receive(&mut self) -> Result<bool, Status> {
+        while self.frame.is_empty() {
+            self.frame = Bytes::new();
+            if self.received.is_empty() {
+                // An idle stream holds no memory.
+                self.received = BytesMut::new();
+                self.charge.set(0);
+            }
+            if self.has_ended {
+                return Ok(false);
+            }
+            let Some(frame) = self.body.frame().await else { return Err(cut()) };
+            match frame.map_err(|error| Status::from_error(error.into()))?.into_data() {
+                Ok(data) => self.frame = data,
+                Err(frame) => self.has_ended = frame.trailers_ref().map_or(Ok(false), checked)?,
+            }
+        }
+        self.charge.set(self.charge.bytes().max(self.received.len() + self.frame.len()));
+        let piece = self.frame.split_to(self.frame.len().min(PIECE_BYTES));
+        self.received.extend_from_slice(&piece);
+        Ok(true)
+    }
+}
+
+/// Returns whether `headers` have a status.
+///
+/// # Errors
+/// Returns the status unless it is OK.
+fn checked(headers: &HeaderMap) -> Result<bool, Status> {
+    match Status::from_header_map(headers) {
+        Some(status) if status.code() == Code::Ok => Ok(true),
+        Some(status) => Err(status),
+        None => Ok(false),
+    }
+}
+
+fn cut() -> Status {
+    Status::internal("the service ended the call without a status")
+}
+
+fn malformed() -> Status {
+    Status::internal("the service returned an invalid response")
+}

@@ -1,0 +1,61 @@
+//! A store on disk, with a watcher that resumes after a restart: it writes one invoice for each order, however often the
+//! program is stopped or killed.
+//!
+//! ```text
+//! cargo run -p stentor-watch --example resume -- data order tea milk
+//! cargo run -p stentor-watch --example resume -- data bill
+//! ```
+
+use std::path::Path;
+
+use stentor_watch::store::txn::put;
+use stentor_watch::store::{KeyRange, Result, Revision, WatchableStore};
+
+/// Key of the revision up to which all orders have an invoice.
+const POSITION: &str = "/billing/position";
+
+/// Places orders, all in one revision.
+pub(crate) fn order(directory: &Path, items: &[&str]) -> Result<()> {
+    let store = WatchableStore::open(directory)?;
+    store.txn().then_all(items.iter().map(|item| put(format!("/orders/{item}"), "1"))).commit()?;
+    Ok(())
+}
+
+/// Writes the invoices that are missing, and returns them.
+pub(crate) fn bill(directory: &Path) -> Result<Vec<String>> {
+    let store = WatchableStore::open(directory)?;
+    let saved = store.get(POSITION)?.and_then(|pair| Revision::new(pair.value_str()?.parse().ok()?));
+    let mut position = saved.unwrap_or(Revision::ZERO);
+    // A service would leave out `until_now`, and wait for further orders.
+    let mut orders = store.watch(KeyRange::prefix("/orders/")).after(position).until_now();
+    let (mut invoices, mut unsaved) = (Vec::new(), Vec::new());
+    while let Some(event) = orders.blocking_next() {
+        let event = event?;
+        if event.is_put() {
+            let invoice = format!("/invoices/{}{}", event.revision(), event.kv().key().escape_ascii());
+            unsaved.push(put(&invoice, event.kv().value()));
+            invoices.push(invoice);
+        }
+        // The revision is complete. Its invoices and the position are saved together, so a crash can't separate them.
+        if orders.position() >= event.revision() {
+            position = orders.position();
+            store.txn().then_all(unsaved.drain(..)).then(put(POSITION, position.to_string())).commit()?;
+        }
+    }
+    // Older history is no longer needed.
+    if !invoices.is_empty() {
+        store.compact(position)?;
+    }
+    Ok(invoices)
+}
+
+#[allow(dead_code, reason = "a test includes this file for the rest of it")]
+fn main() -> Result<()> {
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        [directory, "order", items @ ..] => order(directory.as_ref(), items)?,
+        [directory, "bill"] => bill(directory.as_ref())?.iter().for_each(|invoice| println!("{invoice}")),
+        _ => eprintln!("usage: resume DIRECTORY order ITEM... | resume DIRECTORY bill"),
+    }
+    Ok(())
+}

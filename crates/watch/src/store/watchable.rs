@@ -1,0 +1,206 @@
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use stentor_mvcc::engine::Engine;
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::{Options, Store, View};
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_proto::kv::{Deleted, IntoBytes, KeyRange, KeyValue, Listing, Namespace, Revision, revision};
+use stentor_proto::{KeyInterval, mvccpb};
+
+use crate::store::background::{self, Worker};
+use crate::store::error::{Error, Result};
+use crate::store::txn;
+use crate::store::watch::{Watch, Watches};
+
+/// Maximum number of conditions of a transaction, and of operations in each branch.
+const MAX_TXN_OPS: usize = 10_000;
+
+/// Number of pairs that a scan reads at a time.
+const SCAN_PAIRS: i64 = 256;
+
+/// A key-value store with history and watches; see the [overview](crate). Cheap to clone.
+///
+/// Dropping the last clone closes the store: its watches end with [`Error::Closed`], and its threads have ended and its
+/// directory is free when the drop returns.
+///
+/// All methods fail with [`Error::InvalidArgument`] for an empty key or a range that ends before it begins, and with
+/// [`Error::Storage`] if the disk fails.
+#[derive(Clone)]
+pub struct WatchableStore(pub(crate) Arc<Inner>);
+
+pub(crate) struct Inner {
+    watches: Watches,
+    upkeep: Worker<()>,
+    pub(crate) store: Arc<Store>,
+}
+
+impl WatchableStore {
+    /// Opens the store in a directory. If the directory is missing or empty, creates a store at revision 1. Only its
+    /// owner can read a directory that is created.
+    ///
+    /// # Errors
+    /// Returns [`Error::InUse`] if the directory is open, [`Error::OfServer`] or [`Error::NotEmpty`] if it has other
+    /// data, [`Error::Io`] if it can't be read or created, and [`Error::Storage`] if the store is damaged.
+    #[cfg(feature = "rocksdb")]
+    pub fn open(directory: impl AsRef<std::path::Path>) -> Result<WatchableStore> {
+        WatchableStore::on(crate::store::directory::open(directory.as_ref())?)
+    }
+
+    /// Creates an empty store at revision 1, whose data is lost when it is closed.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if its threads can't be started.
+    pub fn in_memory() -> Result<WatchableStore> {
+        WatchableStore::on(MemoryEngine::open(&Disk::new()).map_err(Error::storage)?)
+    }
+
+    pub(crate) fn on(engine: impl Engine) -> Result<WatchableStore> {
+        let options = Options { max_txn_ops: MAX_TXN_OPS, ..Options::default() };
+        let store = Arc::new(Store::open(engine, options).map_err(Error::storage)?);
+        let kept = store.clone();
+        let upkeep = Worker::start("stentor-upkeep", move |messages| background::upkeep(&kept, &messages))?;
+        Ok(WatchableStore(Arc::new(Inner { watches: Watches::start(&store)?, upkeep, store })))
+    }
+
+    /// Returns the newest revision.
+    pub fn revision(&self) -> Revision {
+        self.0.store.view().revision()
+    }
+
+    /// Reads a key. Returns `None` if it doesn't exist.
+    pub fn get(&self, key: impl IntoBytes) -> Result<Option<KeyValue>> {
+        Ok(self.list(KeyRange::key(key))?.into_pairs().pop())
+    }
+
+    /// Reads a key as it was at a revision.
+    ///
+    /// # Errors
+    /// Returns [`Error::Compacted`] or [`Error::FutureRevision`] if the store doesn't have the revision.
+    pub fn get_at(&self, key: impl IntoBytes, revision: Revision) -> Result<Option<KeyValue>> {
+        Ok(self.list_at(KeyRange::key(key), revision)?.into_pairs().pop())
+    }
+
+    /// Reads a range into memory. For large ones, use [`scan`](Self::scan).
+    pub fn list(&self, range: KeyRange) -> Result<Listing> {
+        let view = self.0.store.view();
+        self.list_in(&view, &range, view.revision())
+    }
+
+    /// Reads a range as it was at a revision.
+    ///
+    /// # Errors
+    /// Returns the errors of [`get_at`](Self::get_at).
+    pub fn list_at(&self, range: KeyRange, revision: Revision) -> Result<Listing> {
+        // In a request, zero means the newest revision.
+        self.list_in(&self.0.store.view(), &range, revision.max(Revision::FIRST))
+    }
+
+    fn list_in(&self, view: &View, range: &KeyRange, revision: Revision) -> Result<Listing> {
+        let (key, range_end) = to_wire(range.covering())?;
+        let request = RangeRequest { key, range_end, revision: revision.get(), ..RangeRequest::default() };
+        let found = view.range(&request).map_err(|error| self.error(error))?;
+        Ok(Listing::new(pairs_in(range, found.kvs), revision, 0, found.more))
+    }
+
+    /// Iterates over a range as it is now, in key order, with few pairs in memory. It doesn't see later writes. Compacted
+    /// space is not reclaimed while the iterator exists.
+    pub fn scan(&self, range: KeyRange) -> impl Iterator<Item = Result<KeyValue>> + '_ {
+        let view = self.0.store.view();
+        let request = |(key, range_end)| RangeRequest { key, range_end, limit: SCAN_PAIRS, ..RangeRequest::default() };
+        let mut next = Some(to_wire(range.covering()).map(request));
+        let mut page = Vec::new().into_iter();
+        std::iter::from_fn(move || {
+            while page.len() == 0 {
+                let read = next.take()?.and_then(|request| {
+                    let found = view.range(&request).map_err(|error| self.error(error))?;
+                    let last = found.kvs.last().filter(|_| found.more);
+                    next = last.map(|last| Ok(RangeRequest { key: [&last.key[..], b"\0"].concat().into(), ..request }));
+                    Ok(pairs_in(&range, found.kvs))
+                });
+                match read {
+                    Ok(pairs) => page = pairs.into_iter(),
+                    Err(error) => return Some(Err(error)),
+                }
+            }
+            page.next().map(Ok)
+        })
+    }
+
+    /// Returns the number of keys in a range, without reading them.
+    pub fn count(&self, range: KeyRange) -> Result<u64> {
+        to_wire(range.covering())?;
+        let view = self.0.store.view();
+        Ok(range.parts().iter().map(|part| view.count(part)).sum())
+    }
+
+    /// Creates or changes a key. Returns the new revision once the write is [durable](crate#durability).
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision> {
+        let request = Namespace::default().put(txn::put(key, value))?;
+        let response = self.0.store.put(request).map_err(|error| self.error(error))?;
+        Ok(revision(response.header.unwrap_or_default().revision))
+    }
+
+    /// Deletes a key, if it exists.
+    pub fn delete(&self, key: impl IntoBytes) -> Result<Deleted> {
+        self.delete_range(KeyRange::key(key))
+    }
+
+    /// Deletes all keys of a range in one revision.
+    pub fn delete_range(&self, range: KeyRange) -> Result<Deleted> {
+        self.txn().then(txn::delete_range(range)).commit()?.into_deleted().ok_or_else(txn::mismatch)
+    }
+
+    /// Removes the history before a revision. That revision can still be read and watched from, and no current value is
+    /// lost. The space is reclaimed in the background, also after a restart.
+    ///
+    /// Watches that still need older changes end with [`Error::Compacted`], so compact no further than the
+    /// [position](Watch::position) of those that must continue.
+    ///
+    /// # Errors
+    /// Returns [`Error::Compacted`] if this revision was compacted already, and [`Error::FutureRevision`].
+    pub fn compact(&self, revision: Revision) -> Result<()> {
+        self.0.store.compact(revision).map_err(|error| self.error(error))?;
+        let _ = self.0.upkeep.sender.send(Some(()));
+        Ok(())
+    }
+
+    /// Watches the changes of a range from now on, or [from](Watch::from) an earlier revision. Errors, also those of an
+    /// invalid range, are the last item of the watch.
+    pub fn watch(&self, range: KeyRange) -> Watch {
+        self.0.watches.watch(range, self.revision())
+    }
+
+    /// Reads a range, and watches all later changes: none is missed or repeated.
+    pub fn list_then_watch(&self, range: KeyRange) -> Result<(Listing, Watch)> {
+        let view = self.0.store.view();
+        // Started first, so that a compaction during a long list doesn't end it.
+        let watch = self.0.watches.watch(range.clone(), view.revision());
+        Ok((self.list_in(&view, &range, view.revision())?, watch))
+    }
+
+    pub(crate) fn error(&self, error: stentor_mvcc::Error) -> Error {
+        Error::of(&self.0.store, error)
+    }
+}
+
+/// Checks an interval, and returns the key and the range end of a request.
+pub(crate) fn to_wire(interval: &KeyInterval) -> Result<(Bytes, Bytes)> {
+    if interval.start().is_empty() {
+        return Err(Error::InvalidArgument("the key is empty"));
+    }
+    Ok(Namespace::default().to_wire(interval)?)
+}
+
+impl fmt::Debug for WatchableStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WatchableStore").field("revision", &self.revision()).finish_non_exhaustive()
+    }
+}
+
+/// Converts the pairs of a range's covering interval, which for a segment also has other keys.
+fn pairs_in(range: &KeyRange, mut pairs: Vec<mvccpb::KeyValue>) -> Vec<KeyValue> {
+    pairs.retain(|pair| range.contains(&pair.key));
+    Namespace::default().pairs(pairs)
+}
