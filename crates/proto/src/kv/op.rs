@@ -127,7 +127,7 @@ impl ListOp {
 }
 
 impl PutOp {
-    /// Deletes the key when this lease ends.
+    /// Deletes the key when this lease ends. The embedded store has no leases, and refuses the transaction.
     pub fn lease(mut self, lease: impl Into<LeaseId>) -> Self {
         self.0.lease = lease.into().get();
         self

@@ -72,8 +72,8 @@ impl Error {
             Refused(EtcdError::EmptyKey) => Error::InvalidArgument("the key is empty"),
             Refused(EtcdError::DuplicateKey) => Error::InvalidArgument("the transaction writes a key twice"),
             Refused(EtcdError::TooManyOps) => Error::InvalidArgument("the transaction has too many operations"),
-            Refused(error @ (EtcdError::KeyNotFound | EtcdError::LeaseProvided)) => {
-                Error::InvalidArgument(error.text())
+            Refused(EtcdError::KeyNotFound) => {
+                Error::InvalidArgument("a put keeps the value or lease of a missing key")
             }
             other => Error::storage(other),
         }

@@ -73,7 +73,7 @@
 //! # Limits
 //!
 //! All keys are held in memory, at about 100 bytes each. Values are on disk, and should not exceed a few MiB. There are no
-//! leases: the lease of a put is only stored as a number, and its key never expires.
+//! leases: a put with a lease is refused.
 //!
 //! # Features
 //!

@@ -4,8 +4,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_proto::kv::LeaseId;
 
-use crate::store::txn::{OpResult, delete, get, key, list, put};
+use crate::store::txn::{OpResult, delete, get, key, list, nested, put};
 use crate::store::{Error, KeyRange, Prev, Result, Revision, Watch, WatchEvent, WatchableStore};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,6 +57,17 @@ fn a_segment_excludes_the_keys_between_its_parts() {
     assert_eq!(store.count(segment()).unwrap(), 2);
     assert_eq!(store.delete_range(segment()).unwrap().count, 2);
     assert_eq!(store.count(KeyRange::all()).unwrap(), 600);
+}
+
+#[test]
+fn a_lease_is_refused_in_any_branch() {
+    let store = store();
+    let leased = || put("a", "").lease(LeaseId::new(7).unwrap());
+    let txn = || store.txn().then(put("b", ""));
+    for txn in [txn().then(leased()), txn().or_else(leased()), txn().then(nested().then(leased()))] {
+        assert!(matches!(txn.commit(), Err(Error::InvalidArgument(why)) if why.contains("no leases")));
+    }
+    assert_eq!(store.count(KeyRange::all()).unwrap(), 0);
 }
 
 #[test]

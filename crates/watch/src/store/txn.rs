@@ -17,6 +17,8 @@
 //! # Ok::<(), stentor_watch::store::Error>(())
 //! ```
 
+use stentor_proto::etcdserverpb::TxnRequest;
+use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::kv::Namespace;
 pub use stentor_proto::kv::{
     Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject, TxnOutcome, delete, delete_range,
@@ -62,17 +64,30 @@ impl Txn<'_> {
         Txn { body: self.body.or_else(step), ..self }
     }
 
-    /// Runs the transaction. All of its changes have one revision, and are [durable](crate#durability) when this returns.
+    /// Runs the transaction. All of its changes have one revision, and are [durable](crate::store#durability) when this returns.
     /// A condition that is not met is no error: see [`TxnOutcome::succeeded`].
     ///
     /// # Errors
-    /// Returns [`InvalidArgument`](crate::store::Error::InvalidArgument) if a branch writes a key twice, or if there are more
-    /// than 10,000 conditions or operations in a branch. Returns [`Storage`](crate::store::Error::Storage) if the disk fails.
+    /// Returns [`Error::InvalidArgument`] if a put has a lease, if a branch writes a key twice, or if there are more than
+    /// 10,000 conditions or operations in a branch. Returns [`Error::Storage`] if the disk fails.
     pub fn commit(self) -> Result<TxnOutcome> {
         let root = Namespace::default();
-        let response = self.store.0.store.txn(root.txn(&self.body)?).map_err(|error| self.store.error(error))?;
+        let request = root.txn(&self.body)?;
+        if has_lease(&request) {
+            return Err(Error::InvalidArgument("this store has no leases, so the key would never expire"));
+        }
+        let response = self.store.0.store.txn(request).map_err(|error| self.store.error(error))?;
         root.outcome(&self.body, response).ok_or_else(mismatch)
     }
+}
+
+/// Returns whether a put in any branch has a lease.
+fn has_lease(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Request::RequestPut(put)) => put.lease != 0,
+        Some(Request::RequestTxn(nested)) => has_lease(nested),
+        _ => false,
+    })
 }
 
 pub(crate) fn mismatch() -> Error {

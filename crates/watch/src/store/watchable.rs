@@ -135,7 +135,7 @@ impl WatchableStore {
         Ok(range.parts().iter().map(|part| view.count(part)).sum())
     }
 
-    /// Creates or changes a key. Returns the new revision once the write is [durable](crate#durability).
+    /// Creates or changes a key. Returns the new revision once the write is [durable](crate::store#durability).
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision> {
         let request = Namespace::default().put(txn::put(key, value))?;
         let response = self.0.store.put(request).map_err(|error| self.error(error))?;
