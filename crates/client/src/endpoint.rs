@@ -1,12 +1,14 @@
 use std::fmt;
 
+use http::Uri;
+
 /// Address of a member, as given to the client or reported by the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoint {
     given: String,
-    scheme: Scheme,
+    pub(crate) scheme: Scheme,
     /// Always has the scheme `http`, since this crate encrypts connections itself, below HTTP.
-    uri: http::Uri,
+    pub(crate) uri: Uri,
 }
 
 /// Scheme of an address, which determines encryption.
@@ -23,7 +25,6 @@ pub(crate) enum Scheme {
 /// An address that is invalid, or that doesn't match the settings of the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid endpoint {endpoint:?}: {reason}")]
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub struct InvalidEndpoint {
     pub(crate) endpoint: String,
     pub(crate) reason: String,
@@ -47,7 +48,7 @@ impl Endpoint {
             Some(_) => return Err(invalid(EXPECTED)),
         };
         let address = address.strip_suffix('/').unwrap_or(address);
-        let uri: http::Uri = format!("http://{address}").parse().map_err(|_| invalid(EXPECTED))?;
+        let uri: Uri = format!("http://{address}").parse().map_err(|_| invalid(EXPECTED))?;
         if uri.port_u16().is_none() || uri.path() != "/" {
             return Err(invalid(EXPECTED));
         }
@@ -64,19 +65,11 @@ impl Endpoint {
         self.uri.authority().map_or("", |a| a.as_str())
     }
 
-    pub(crate) fn uri(&self) -> &http::Uri {
-        &self.uri
-    }
-
     /// Returns the origin for requests over an encrypted connection.
-    pub(crate) fn origin_of_tls(&self) -> http::Uri {
+    pub(crate) fn origin_of_tls(&self) -> Uri {
         let mut parts = self.uri.clone().into_parts();
         parts.scheme = Some(http::uri::Scheme::HTTPS);
-        http::Uri::from_parts(parts).unwrap_or_else(|_| self.uri.clone())
-    }
-
-    pub(crate) fn scheme(&self) -> Scheme {
-        self.scheme
+        Uri::from_parts(parts).unwrap_or_else(|_| self.uri.clone())
     }
 
     /// Returns the host: a name or an IP address, IPv6 without brackets.
@@ -111,7 +104,7 @@ mod tests {
             ("https://127.0.0.1:2379", Scheme::Https),
         ] {
             let endpoint = Endpoint::parse(text).unwrap();
-            assert_eq!(endpoint.scheme(), scheme);
+            assert_eq!(endpoint.scheme, scheme);
             assert_eq!(endpoint.authority(), "127.0.0.1:2379");
             assert_eq!(endpoint.to_string(), text);
         }

@@ -186,6 +186,10 @@ impl Error {
         Error::with(ErrorKind::Other, "internal error of the client, please report it")
     }
 
+    pub(crate) fn closed() -> Error {
+        Error::new(ErrorKind::Closed)
+    }
+
     /// Creates an error with the server's message.
     pub(crate) fn from_server(kind: ErrorKind, text: impl Into<Reason>) -> Error {
         let mut error = Error::with(kind, text);
@@ -425,7 +429,7 @@ impl fmt::Display for Error {
 
 impl fmt::Display for ErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = match self {
+        f.write_str(match self {
             ErrorKind::Compacted => "the revision has been compacted",
             ErrorKind::FutureRevision => "the store has not reached this revision",
             ErrorKind::HistoryReset => "the store's history was replaced, for example by a restored backup",
@@ -460,8 +464,7 @@ impl fmt::Display for ErrorKind {
             ErrorKind::Other => "failed",
             ErrorKind::OutsideHistory => "the moment is outside of the kept history",
             ErrorKind::UnreliableTime => "the revision of that time is uncertain: choose a revision instead",
-        };
-        f.write_str(text)
+        })
     }
 }
 

@@ -133,6 +133,8 @@
 
 // docs.rs sets `docsrs` and builds with nightly Rust, so that each item shows the features that it requires.
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// Some internal types are public only with the feature `raw`.
+#![cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 
 // Modules from the lowest layer to the highest. Each uses only those above it.
 //
@@ -169,7 +171,7 @@ pub mod discovery;
 mod endpoint;
 mod error;
 // Public only as the error type of `raw`.
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub, dead_code))]
+#[cfg_attr(not(feature = "raw"), allow(dead_code))]
 mod fault;
 pub mod history;
 mod keyspace;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 /// Description of a failure. Its [`source`](StdError::source) is the error that caused it, if there is one.
 #[derive(Clone)]
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub struct Reason {
     text: String,
     /// An error, and the position of the cause in its chain of sources. A source can't be taken out of its error.
@@ -40,7 +39,6 @@ impl Reason {
     }
 
     /// Returns the text, which includes that of the cause.
-    #[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
     pub fn as_str(&self) -> &str {
         &self.text
     }

@@ -5,7 +5,7 @@ use stentor_proto::etcdserverpb::{
     AuthRoleRevokePermissionRequest,
 };
 
-use crate::auth::permission::Permission;
+use crate::auth::Permission;
 use crate::transport::{Answered, Purpose, Retry};
 use crate::{Client, ErrorKind, KeyRange, Result};
 
@@ -26,8 +26,8 @@ impl Client {
     /// user is no administrator and does not have the role.
     pub async fn role_get(&self, name: impl Into<String>) -> Result<Vec<Permission>> {
         let request = AuthRoleGetRequest { role: name.into() };
-        let Answered { answer, connection, .. } = self.core().call(Purpose::Call, Retry::Always, request).await?;
-        let permissions = answer.perm.into_iter().map(|wire| Permission::read_wire(wire, self.namespace()));
+        let Answered { answer, connection, .. } = self.core.call(Purpose::Call, Retry::Always, request).await?;
+        let permissions = answer.perm.into_iter().map(|wire| Permission::read_wire(wire, &self.namespace));
         permissions.filter_map(Result::transpose).collect::<Result<_>>().map_err(|error| error.at(&connection.endpoint))
     }
 
@@ -58,7 +58,7 @@ impl Client {
     /// is empty, and the errors of [`auth_disable`](Self::auth_disable).
     pub async fn role_grant_permission(&self, role: impl Into<String>, permission: Permission) -> Result<()> {
         let name = role.into();
-        for range in self.namespace().range(&permission.range)?.parts() {
+        for range in self.namespace.range(&permission.range)?.parts() {
             let request =
                 AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(permission.access.of(&range)) };
             self.change(request).await?;
@@ -76,7 +76,7 @@ impl Client {
         let role = role.into();
         let mut revoked = false;
         let mut missing = None;
-        for part in self.namespace().range(&range)?.parts() {
+        for part in self.namespace.range(&range)?.parts() {
             let (key, range_end) = part.to_wire();
             let request = AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
             match self.change(request).await {

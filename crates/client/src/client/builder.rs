@@ -7,17 +7,15 @@ use stentor_proto::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 
-use crate::client::Client;
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind, Result};
 use crate::fault::Fault;
 use crate::keyspace::NewestRevision;
 use crate::reason::{BoxError, Reason};
 use crate::transport::runtime::Owner;
 use crate::transport::{
-    Auth, Backoff, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics, Observer, Pool,
-    PoolOptions, Random, Secret, Source, bounded, user_agent,
+    Auth, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics, Observer, Pool,
+    PoolOptions, Random, Source, bounded, user_agent,
 };
+use crate::{Backoff, Client, Endpoint, Error, ErrorKind, Result, Secret};
 
 /// Configures a [`Client`]; see [`Client::builder`].
 ///
@@ -363,7 +361,7 @@ impl ClientBuilder {
     /// Dropping the future closes its connections.
     pub async fn connect(self) -> Result<Client> {
         let client = self.build()?;
-        client.core().check().await?;
+        client.core.check().await?;
         Ok(client)
     }
 }

@@ -5,7 +5,7 @@ use crate::{Client, Endpoint, Error, ErrorKind, Result};
 impl Client {
     /// Returns the current endpoints, set by the program or reported by the cluster.
     pub fn endpoints(&self) -> Vec<Endpoint> {
-        self.core().pool.endpoints().into_iter().map(|(_, endpoint)| endpoint).collect()
+        self.core.pool.endpoints().into_iter().map(|(_, endpoint)| endpoint).collect()
     }
 
     /// Replaces the endpoints. Endpoints that are in both lists keep their connections and state. Watch streams move
@@ -21,14 +21,14 @@ impl Client {
     {
         let read = |text: S| {
             let endpoint = Endpoint::parse(text.as_ref())?;
-            self.core().pool.admit(&endpoint)?;
+            self.core.pool.admit(&endpoint)?;
             Ok(endpoint)
         };
         let endpoints = endpoints.into_iter().map(read).collect::<Result<Vec<_>>>()?;
         if endpoints.is_empty() {
             return Err(Error::with(ErrorKind::InvalidEndpoint, "specify at least one, as HOST:PORT"));
         }
-        self.core().pool.set_endpoints(endpoints);
+        self.core.pool.set_endpoints(endpoints);
         Ok(())
     }
 
@@ -46,6 +46,6 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, either all endpoints have been replaced or none.
     pub async fn sync_endpoints(&self) -> Result<()> {
-        self.core().sync_endpoints().await
+        self.core.sync_endpoints().await
     }
 }

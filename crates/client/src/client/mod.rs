@@ -18,7 +18,7 @@ use stentor_proto::debug_fields;
 
 use crate::keyspace::Namespace;
 use crate::reason::Reason;
-use crate::transport::{Core, Purpose, Retry, Unary, bounded, runtime};
+use crate::transport::{Core, Purpose, Retry, Unary, bounded, runtime, within};
 use crate::watch::{LazyHub, WatchBuilder};
 use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
 
@@ -32,13 +32,14 @@ pub use status::{ClientStatus, EndpointStatus};
 #[derive(Clone)]
 pub struct Client {
     /// Settings of this client, and the state shared with its clones.
-    core: Arc<Core>,
+    pub(crate) core: Arc<Core>,
     /// The original settings, for tasks that outlive the call that started them.
-    shared_core: Arc<Core>,
-    hub: Arc<LazyHub>,
-    namespace: Namespace,
+    pub(crate) shared_core: Arc<Core>,
+    pub(crate) hub: Arc<LazyHub>,
+    /// The prefix of its keys, which the program doesn't see.
+    pub(crate) namespace: Namespace,
     /// Keys in the store, and the revisions that must have created them for a transaction to write.
-    fences: Vec<(Bytes, Revision)>,
+    pub(crate) fences: Vec<(Bytes, Revision)>,
 }
 
 impl Client {
@@ -68,7 +69,7 @@ impl Client {
     /// # }
     /// ```
     pub fn watch(&self, range: KeyRange) -> WatchBuilder {
-        WatchBuilder::new(self.hub.clone(), self.core.clone(), self.namespace.clone(), range)
+        WatchBuilder::new(self, range)
     }
 
     /// Returns a client that sees only the keys below a prefix. It adds the prefix to every key it sends (in pairs,
@@ -150,13 +151,9 @@ impl Client {
     /// again to complete.
     pub async fn close(&self) -> Result<()> {
         runtime::current()?;
-        let core = self.core();
+        let core = &self.core;
         core.lifetime.start_closing();
-        let ended = core.lifetime.leases_ended();
-        match core.call_timeout {
-            None => ended.await,
-            Some(timeout) => tokio::time::timeout(timeout, ended).await.unwrap_or_default(),
-        }
+        within(core.call_timeout, core.lifetime.leases_ended()).await;
         let left = core.lifetime.leases_left();
         let why = core.why_unavailable();
         core.lifetime.close();
@@ -176,20 +173,6 @@ impl Client {
         Err(Error::with_only(ErrorKind::Ambiguous, reason))
     }
 
-    /// Returns the prefix of its keys, which the program doesn't see.
-    pub(crate) fn namespace(&self) -> &Namespace {
-        &self.namespace
-    }
-
-    /// Returns the core for a task that outlives the call that started it.
-    pub(crate) fn shared_core(&self) -> Arc<Core> {
-        self.shared_core.clone()
-    }
-
-    pub(crate) fn core(&self) -> &Core {
-        &self.core
-    }
-
     /// Runs a small call that may be repeated.
     pub(crate) async fn read<Q: Unary>(&self, request: Q) -> Result<Q::Answer> {
         Ok(self.core.call(Purpose::Call, Retry::Always, request).await?.answer)
@@ -205,10 +188,6 @@ impl Client {
         let mut client = self.clone();
         client.fences.push((key, created));
         client
-    }
-
-    pub(crate) fn fences(&self) -> &[(Bytes, Revision)] {
-        &self.fences
     }
 }
 

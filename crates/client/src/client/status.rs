@@ -47,8 +47,8 @@ impl Client {
     /// ```
     pub fn status(&self) -> ClientStatus {
         let now = Instant::now();
-        let pool = &self.core().pool;
-        let counts = self.hub.counts();
+        let pool = &self.core.pool;
+        let counts = self.hub.counts.lock();
         let known = pool.endpoints();
         let health = pool.health();
         let status = |(index, endpoint)| EndpointStatus {

@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{
     StatusResponse,
 };
 
-use crate::cluster::members::MemberId;
+use crate::cluster::MemberId;
 use crate::keyspace::revision;
 use crate::transport::{Core, Purpose, Retry};
 use crate::{Client, Endpoint, Result, Revision};
@@ -103,7 +103,7 @@ impl Client {
     /// Returns [`InvalidEndpoint`](crate::ErrorKind::InvalidEndpoint) for an invalid address.
     pub fn member(&self, endpoint: &str) -> Result<Member> {
         let endpoint = Endpoint::parse(endpoint)?;
-        Ok(Member { core: Arc::new(self.core().for_endpoint(&endpoint)), endpoint })
+        Ok(Member { core: Arc::new(self.core.for_endpoint(&endpoint)), endpoint })
     }
 
     /// Returns the alarms of all members.
@@ -213,7 +213,7 @@ impl Member {
     pub async fn defragment(&self) -> Result<()> {
         let request = DefragmentRequest {};
         let timeouts = self.core.timeouts().unlimited_answer();
-        self.core.call_within(timeouts, Purpose::Bulk, Retry::IfNotApplied, request).await.map(|_| ())
+        self.core.call_within(timeouts, Purpose::Bulk, Retry::IfNotApplied, request).await.map(drop)
     }
 
     /// Transfers leadership from this member to another one.
@@ -226,7 +226,7 @@ impl Member {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn move_leader(&self, to: MemberId) -> Result<()> {
         let request = MoveLeaderRequest { target_id: to.get() };
-        self.core.write(request).await.map(|_| ())
+        self.core.write(request).await.map(drop)
     }
 }
 

@@ -101,8 +101,7 @@ impl Client {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_remove(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
         let request = MemberRemoveRequest { id: id.get() };
-        let answer = self.core().write(request).await?.answer;
-        Ok(infos(answer.members))
+        Ok(infos(self.core.write(request).await?.answer.members))
     }
 
     /// Changes the peer URLs of a member. Returns all members.
@@ -119,8 +118,7 @@ impl Client {
     ) -> Result<Vec<MemberInfo>> {
         let peer_ur_ls = peer_urls.into_iter().map(Into::into).collect();
         let request = MemberUpdateRequest { id: id.get(), peer_ur_ls };
-        let answer = self.core().write(request).await?.answer;
-        Ok(infos(answer.members))
+        Ok(infos(self.core.write(request).await?.answer.members))
     }
 
     /// Promotes a learner that has caught up to a voting member. Returns all members.
@@ -132,8 +130,7 @@ impl Client {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_promote(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
         let request = MemberPromoteRequest { id: id.get() };
-        let answer = self.core().write(request).await?.answer;
-        Ok(infos(answer.members))
+        Ok(infos(self.core.write(request).await?.answer.members))
     }
 }
 
@@ -146,8 +143,7 @@ impl MemberList {
 
     async fn send(self) -> Result<Vec<MemberInfo>> {
         let request = MemberListRequest { linearizable: self.linearizable };
-        let answer = self.client.read(request).await?;
-        Ok(infos(answer.members))
+        Ok(infos(self.client.read(request).await?.members))
     }
 }
 
@@ -160,7 +156,7 @@ impl MemberAdd {
     }
 
     async fn send(self) -> Result<MemberAdded> {
-        let Answered { answer, connection, .. } = self.client.core().write(self.request).await?;
+        let Answered { answer, connection, .. } = self.client.core.write(self.request).await?;
         let Some(member) = answer.member else {
             return Err(Error::unexpected("the response doesn't contain the added member")
                 .ambiguous()

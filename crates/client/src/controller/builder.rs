@@ -7,13 +7,12 @@ use parking_lot::Mutex;
 use stentor_proto::debug_fields;
 use tokio::sync::watch;
 
+use crate::controller::Context;
 use crate::controller::related::{Related, Rerun, Trigger};
-use crate::controller::run::Context;
 use crate::coordination::Campaign;
 use crate::reason::BoxError;
-use crate::transport::Backoff;
 use crate::typed::Collection;
-use crate::{Election, Entry, Snapshot};
+use crate::{Backoff, Election, Entry, Snapshot};
 
 /// Options of a controller; see [`Collection::controller`] and the [module](crate::controller).
 #[must_use = "a controller does nothing until it runs"]

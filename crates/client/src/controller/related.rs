@@ -38,7 +38,7 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     /// The controller keeps a copy of the other collection in memory. If it may have missed a change, it runs all keys.
     pub fn owns<U: Send + Sync + 'static>(self, owned: &Collection<U>) -> Self {
         // Not decoded, since an invalid value needs a repair too.
-        self.related(owned.client().reflect(KeyRange::all()), |pair: &KeyValue, _: &Reflector<Entry<T>>| {
+        self.related(owned.client.reflect(KeyRange::all()), |pair: &KeyValue, _: &Reflector<Entry<T>>| {
             let key = pair.key();
             let ends = key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
             ends.chain([key.len()]).map(|end| key.slice(..end)).collect()

@@ -5,18 +5,19 @@ use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use stentor_proto::debug_fields;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::controller::RunResult;
-use crate::controller::builder::{Controller, OnStart, Reruns, Shutdown};
+use crate::controller::builder::{OnStart, Reruns, Shutdown};
 use crate::controller::related::{Related, Rerun};
 use crate::controller::schedule::{Outcome, Run, Schedule};
+use crate::controller::{Controller, RunResult};
 use crate::coordination::{self, Campaign, is_final};
 use crate::reason::{BoxError, describe};
-use crate::transport::{Backoff, Random, bounded, caught, runtime, sleep_until};
+use crate::transport::{Random, bounded, caught, runtime, sleep_until};
 use crate::typed::Collection;
 use crate::{
-    Change, Changes, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription, SubscriptionItem,
+    Backoff, Change, Changes, Entry, Error, ErrorKind, Leadership, Pair, Reflector, Result, Snapshot, Subscription,
+    SubscriptionItem,
 };
 
 /// Time in which the copy usually catches up after an election.
@@ -168,8 +169,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
         async move {
             let handler = &handler;
             let cleanup = &cleanup;
-            let namespace = self.collection.client().namespace().clone();
-            let namespace = &namespace;
+            let namespace = &self.collection.client.namespace.clone();
             let state = &self.state.clone();
             let execute = |Run { key, value, exists, failures }, leadership| async move {
                 let context = Context { state: Arc::clone(state), failures, leadership };
@@ -200,7 +200,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
         let mut work = Work {
             schedule: Schedule::new(concurrency, backoff),
             backoff,
-            random: collection.client().core().fork_random(),
+            random: collection.client.core.fork_random(),
             on_start,
             state,
             reruns: reruns.into_inner(),
@@ -255,7 +255,7 @@ impl<T: Send + Sync + 'static> Term<T> {
                 return Err(error);
             }
             tracing::warn!(%error, "the controller can't start yet, and tries again");
-            tokio::time::sleep(pauses.after_failure(random)).await;
+            sleep(pauses.after_failure(random)).await;
         }
     }
 
@@ -316,7 +316,7 @@ impl<T: Send + Sync + 'static> Term<T> {
                     // The difference follows.
                     Some(Ok(SubscriptionItem::Lagged { .. })) => {}
                     Some(Err(error)) => ending = Some(Err(error)),
-                    None => ending = Some(Err(Error::new(ErrorKind::Closed))),
+                    None => ending = Some(Err(Error::closed())),
                 },
                 Some(rerun) = reruns.next(), if ending.is_none() => match rerun {
                     Ok(Rerun::All) => schedule.rerun_all(Instant::now()),
@@ -352,13 +352,13 @@ impl<T: Send + Sync + 'static> Term<T> {
                 biased;
                 () = &mut work.shutdown => return Err(End::Final(Ok(()))),
                 error = ended(&mut changes) => return Err(End::Final(Err(error))),
-                () = tokio::time::sleep(pauses.after_failure(&mut work.random)) => {}
+                () = sleep(pauses.after_failure(&mut work.random)) => {}
             }
         }
     }
 
     fn leadership(&self) -> Option<Arc<Leadership>> {
-        self.leadership.as_ref().map(|leadership| leadership.leadership().clone())
+        self.leadership.as_ref().map(|term| term.leadership.clone())
     }
 
     /// Waits until the leadership is lost. Never completes without an election.
@@ -377,18 +377,18 @@ impl<T: Send + Sync + 'static> Term<T> {
 }
 
 /// Waits until the copy has ended, and returns the reason.
-async fn ended<T: Send + Sync + 'static>(changes: &mut Subscription<Entry<T>>) -> Error {
+async fn ended<V: Pair>(changes: &mut Subscription<V>) -> Error {
     loop {
         match changes.next().await {
             Some(Ok(_)) => {}
             Some(Err(error)) => return error,
-            None => return Error::new(ErrorKind::Closed),
+            None => return Error::closed(),
         }
     }
 }
 
 /// Waits until this program leads, and its copy includes everything written before.
-async fn lead<T: Send + Sync + 'static>(copy: &Reflector<Entry<T>>, campaign: &Campaign) -> Result<Leadership> {
+async fn lead<V: Pair>(copy: &Reflector<V>, campaign: &Campaign) -> Result<Leadership> {
     let leadership = campaign.clone().await?;
     let proof = leadership.txn().await?;
     if proof.succeeded {
@@ -397,7 +397,7 @@ async fn lead<T: Send + Sync + 'static>(copy: &Reflector<Entry<T>>, campaign: &C
             () = compare(copy) => return Ok(leadership),
             // `Leadership::lost` would start a watch that `unblock` describes.
             _ = leadership.lease().doubted() => {}
-            () = unblock(&leadership, campaign.value()) => {}
+            () = unblock(&leadership, &campaign.value) => {}
         }
     }
     Err(Error::new(ErrorKind::LeaseLost))
@@ -407,7 +407,7 @@ async fn lead<T: Send + Sync + 'static>(copy: &Reflector<Entry<T>>, campaign: &C
 /// same stream waits for the next revision, for example that of another leadership. Any write ends this.
 async fn unblock(leadership: &Leadership, value: &Bytes) {
     loop {
-        tokio::time::sleep(CATCH_UP_TIME).await;
+        sleep(CATCH_UP_TIME).await;
         match leadership.proclaim(value).await {
             Err(error) if error.kind() == ErrorKind::LeaseLost => return,
             Err(error) => tracing::debug!(%error, "the controller waits for its copy"),
@@ -418,9 +418,9 @@ async fn unblock(leadership: &Leadership, value: &Bytes) {
 
 /// Waits until the copy has the same keys as the store, for servers without reliable progress notifications. Begins
 /// after the first write of [`unblock`], which is cheaper and usually sufficient.
-async fn compare<T: Send + Sync + 'static>(copy: &Reflector<Entry<T>>) {
+async fn compare<V: Pair>(copy: &Reflector<V>) {
     loop {
-        tokio::time::sleep(2 * CATCH_UP_TIME).await;
+        sleep(2 * CATCH_UP_TIME).await;
         match copy.matches_store().await {
             Ok(()) => return,
             // Permanent errors also end the copy.
@@ -429,7 +429,7 @@ async fn compare<T: Send + Sync + 'static>(copy: &Reflector<Entry<T>>) {
     }
 }
 
-fn apply<T: Send + Sync + 'static>(schedule: &mut Schedule<Arc<Entry<T>>>, changes: &Changes<Entry<T>>) {
+fn apply<V: Pair>(schedule: &mut Schedule<Arc<V>>, changes: &Changes<V>) {
     let now = Instant::now();
     for change in changes {
         match change {

@@ -53,7 +53,7 @@ impl Cleanup {
     /// Deletes the key, and retries until it is gone, since it would block all other clients until its lease expires.
     /// Returns `None` if that is impossible.
     pub(super) async fn delete(&self, created: Option<Revision>) -> Option<Deletion> {
-        let mut pauses = self.client.core().backoff.start();
+        let mut pauses = self.client.core.backoff.start();
         loop {
             let error = match self.try_delete(created).await {
                 Ok(deletion) => return Some(deletion),
@@ -63,14 +63,14 @@ impl Cleanup {
             if matches!(error.kind(), ErrorKind::Closed | ErrorKind::InvalidArgument | ErrorKind::Unsupported) {
                 return None;
             }
-            tokio::time::sleep(self.client.core().pause(&mut pauses)).await;
+            self.client.core.back_off(&mut pauses).await;
         }
     }
 
     /// Deletes the key whenever a delayed request creates it again, until none can take effect any more. Other tasks of
     /// this program may use the key meanwhile.
     pub(super) async fn keep_deleted(&self, claims: &Arc<Claims>, mut deleted_at: Revision, until: Instant) {
-        let Ok(name) = self.client.namespace().key(self.key.clone()) else { return };
+        let Ok(name) = self.client.namespace.key(self.key.clone()) else { return };
         loop {
             let is_over = timeout_at(until, self.reappears(deleted_at)).await.is_err();
             if is_over && matches!(self.client.get(&self.key).await, Ok(None)) {
@@ -90,7 +90,7 @@ impl Cleanup {
     /// the end.
     async fn reappears(&self, deleted_at: Revision) {
         let puts = self.client.watch(KeyRange::key(&self.key)).after(deleted_at).skip_deletes().ready_timeout(None);
-        let put = async { puts.await?.next().await.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed))) };
+        let put = async { puts.await?.next().await.unwrap_or_else(|| Err(Error::closed())) };
         if let Err(error) = put.await {
             tracing::debug!(key = ?self.key, %error, "stopped watching");
             std::future::pending().await

@@ -24,8 +24,8 @@ use crate::{
 /// Leader election; see [`Client::election`]. Cheap to clone.
 #[derive(Clone)]
 pub struct Election {
-    client: Client,
-    name: Bytes,
+    pub(super) client: Client,
+    pub(super) name: Bytes,
 }
 
 /// Candidacy in an election; see [`Election::campaign`]. Await it to wait until elected, however long that takes, or call
@@ -39,9 +39,9 @@ pub struct Election {
 #[derive(Clone)]
 #[must_use = "a candidate stands when it is awaited"]
 pub struct Campaign {
-    election: Election,
-    value: Bytes,
-    session: Session,
+    pub(super) election: Election,
+    pub(crate) value: Bytes,
+    pub(super) session: Session,
 }
 
 /// Leadership of an election; see [`Election::campaign`]. Dropping it resigns in the background;
@@ -156,25 +156,6 @@ impl Campaign {
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.session.ttl = ttl;
         self
-    }
-
-    pub(super) fn client(&self) -> &Client {
-        &self.election.client
-    }
-
-    /// Returns the name of the election.
-    pub(super) fn name(&self) -> &Bytes {
-        &self.election.name
-    }
-
-    /// Returns whether no further attempt can succeed, since the lease that the program supplied is lost.
-    pub(super) fn is_over(&self) -> bool {
-        self.session.is_over()
-    }
-
-    /// Returns the value that observers see.
-    pub(crate) fn value(&self) -> &Bytes {
-        &self.value
     }
 
     async fn run(self) -> Result<Leadership> {

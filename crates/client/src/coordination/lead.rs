@@ -16,7 +16,7 @@ pub(crate) struct Term {
     client: Client,
     /// Name of the election, for logs.
     election: String,
-    leadership: Arc<Leadership>,
+    pub(crate) leadership: Arc<Leadership>,
 }
 
 impl Campaign {
@@ -72,7 +72,7 @@ impl Campaign {
         R: Send,
     {
         async move {
-            let mut pauses = self.client().core().backoff.start();
+            let mut pauses = self.election.client.core.backoff.start();
             loop {
                 let error = match self.clone().await {
                     Ok(leadership) => {
@@ -80,7 +80,7 @@ impl Campaign {
                         let worked = tokio::select! {
                             biased;
                             () = term.lost() => continue,
-                            worked = work(term.leadership().clone()) => worked,
+                            worked = work(term.leadership.clone()) => worked,
                         };
                         term.resign().await;
                         match worked {
@@ -91,29 +91,25 @@ impl Campaign {
                     Err(error) if self.is_ended_by(&error) => return Err(error),
                     Err(error) => error,
                 };
-                let election = self.client().namespace().text(self.name());
+                let election = self.election.client.namespace.text(&self.election.name);
                 tracing::warn!(election, %error, "campaigning again");
-                tokio::time::sleep(self.client().core().pause(&mut pauses)).await;
+                self.election.client.core.back_off(&mut pauses).await;
             }
         }
     }
 
     /// Returns whether another attempt can't succeed after this error.
     pub(crate) fn is_ended_by(&self, error: &Error) -> bool {
-        is_final(error) || (error.kind() == ErrorKind::LeaseLost && self.is_over())
+        is_final(error) || (error.kind() == ErrorKind::LeaseLost && self.session.is_over())
     }
 }
 
 impl Term {
     pub(crate) fn begin(campaign: &Campaign, leadership: Leadership) -> Term {
-        let client = campaign.client().clone();
-        let election = client.namespace().text(campaign.name());
+        let client = campaign.election.client.clone();
+        let election = client.namespace.text(&campaign.election.name);
         tracing::info!(election, "elected");
         Term { client, election, leadership: Arc::new(leadership) }
-    }
-
-    pub(crate) fn leadership(&self) -> &Arc<Leadership> {
-        &self.leadership
     }
 
     /// Waits until the leadership is lost or in doubt.
@@ -124,7 +120,7 @@ impl Term {
 
     /// Resigns. If that fails, or no server is available, it ends in the background.
     pub(crate) async fn resign(self) {
-        let resigned = match self.client.core().is_unavailable() {
+        let resigned = match self.client.core.is_unavailable() {
             true => None,
             false => tokio::time::timeout(RESIGN_TIMEOUT, self.leadership.release()).await.ok(),
         };
@@ -138,7 +134,8 @@ impl Term {
 
 impl Drop for Term {
     fn drop(&mut self) {
-        self.leadership.release_in_background();
+        // Other tasks may still have references to the leadership, so dropping it is not enough.
+        self.leadership.key.clean_up();
     }
 }
 

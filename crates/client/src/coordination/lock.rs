@@ -89,14 +89,12 @@ impl Lock {
     /// # Cancel safety
     /// See [`Lock`].
     pub async fn try_lock(self) -> Result<Option<LockGuard>> {
-        let Lock { client, name, session } = self;
-        let entry = Ownership::enter(&client, &name, session, Bytes::new(), Wait::Never).await?;
+        let entry = Ownership::enter(&self.client, &self.name, self.session, Bytes::new(), Wait::Never).await?;
         Ok(entry.map(LockGuard))
     }
 
     async fn lock(self) -> Result<LockGuard> {
-        let Lock { client, name, session } = self;
-        Ok(LockGuard(Ownership::acquire(&client, &name, session, Bytes::new()).await?))
+        Ok(LockGuard(Ownership::acquire(&self.client, &self.name, self.session, Bytes::new()).await?))
     }
 }
 

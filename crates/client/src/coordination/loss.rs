@@ -24,11 +24,11 @@ pub enum OwnershipLoss {
 
 /// Waits until the key with this creation revision is gone, or its state can't be determined.
 pub(super) async fn key_lost(client: Client, key: Bytes, created: Revision) -> OwnershipLoss {
-    let mut pauses = client.core().backoff.start();
+    let mut pauses = client.core.backoff.start();
     loop {
         match key_replaced_or_deleted(&client, &key, created).await {
             Ok(()) => return OwnershipLoss::Deleted,
-            Err(error) if can_retry(&error) => tokio::time::sleep(client.core().pause(&mut pauses)).await,
+            Err(error) if can_retry(&error) => client.core.back_off(&mut pauses).await,
             Err(error) => return OwnershipLoss::Unknown(error),
         }
     }
@@ -50,7 +50,7 @@ pub(super) async fn key_deleted(client: &Client, key: Bytes, seen: Revision) -> 
             return Ok(());
         }
     }
-    Err(Error::new(ErrorKind::Closed))
+    Err(Error::closed())
 }
 
 /// Returns whether to check again: the error is temporary, or another check needs no history. etcd before 3.4.20 and

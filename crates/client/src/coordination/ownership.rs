@@ -110,8 +110,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// ```
     #[must_use]
     pub fn fenced(&self, ownership: &Ownership) -> Collection<T> {
-        let key = ownership.key.client.namespace().absolute(ownership.key());
-        self.with_client(self.client().fenced(key, ownership.created))
+        let key = ownership.key.client.namespace.absolute(ownership.key());
+        self.with_client(self.client.fenced(key, ownership.created))
     }
 }
 

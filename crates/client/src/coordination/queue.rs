@@ -58,7 +58,7 @@ impl Ownership {
         runtime::current()?;
         let entered = Ownership::enter_open(client, name, session, value, wait).await;
         // Closing the client revokes the lease, which has different effects on different steps.
-        if client.core().lifetime.is_closing() { entered.map_err(|_| Error::new(ErrorKind::Closed)) } else { entered }
+        if client.core.lifetime.is_closing() { entered.map_err(|_| Error::closed()) } else { entered }
     }
 
     async fn enter_open(
@@ -104,13 +104,8 @@ impl Ownership {
         if self.key.delete().await? { Ok(()) } else { Err(Error::with(ErrorKind::LeaseLost, "it was lost before")) }
     }
 
-    /// Does the same as dropping this, although other tasks may still have references.
-    pub(super) fn release_in_background(&self) {
-        self.key.clean_up();
-    }
-
     async fn wait_until_first(&self) -> Result<()> {
-        let core = self.key.client.core();
+        let core = &self.key.client.core;
         let mut pauses = core.backoff.start();
         loop {
             let step = async {
@@ -125,7 +120,7 @@ impl Ownership {
                 Ok(false) => pauses.reset(),
                 Err(error) if can_retry(&error) => {
                     tracing::debug!(key = ?self.key(), %error, "still waiting in the queue");
-                    tokio::time::sleep(core.pause(&mut pauses)).await;
+                    core.back_off(&mut pauses).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -154,7 +149,7 @@ impl Ownership {
                 LeaseState::Lost(loss) => return Err(lease_lost(loss)),
             }
         }
-        Err(Error::new(ErrorKind::Closed))
+        Err(Error::closed())
     }
 }
 
@@ -169,7 +164,7 @@ async fn join(
 ) -> Result<Option<(Ownership, bool)>> {
     let prefix = prefix(name);
     let key = Bytes::from([&prefix[..], lease.id().to_string().as_bytes()].concat());
-    let claimed_name = client.namespace().key(key.clone())?;
+    let claimed_name = client.namespace.key(key.clone())?;
     // Claim the key before creating it. Tasks that share a lease have the same key, and `create` takes over an existing
     // one, so both would hold the lock.
     let claim = match wait {
@@ -182,8 +177,8 @@ async fn join(
     let (sender, receiver) = oneshot::channel();
     let key = QueueKey::new(client.clone(), key, (lease, owns_lease), claim);
     let queue = KeyRange::prefix(prefix);
-    client.core().runtime().spawn(async move { sender.send(key.create(queue, value, wait).await).ok() });
-    receiver.await.map_err(|_| Error::new(ErrorKind::Closed))?
+    client.core.runtime().spawn(async move { sender.send(key.create(queue, value, wait).await).ok() });
+    receiver.await.map_err(|_| Error::closed())?
 }
 
 /// Returns the common prefix of a queue's keys.
@@ -193,7 +188,7 @@ pub(super) fn prefix(name: &Bytes) -> Bytes {
 
 fn lease_lost(loss: LeaseLoss) -> Error {
     match loss {
-        LeaseLoss::Closed => Error::new(ErrorKind::Closed),
+        LeaseLoss::Closed => Error::closed(),
         LeaseLoss::Gone => Error::with(ErrorKind::LeaseLost, "the lease expired or was revoked"),
         LeaseLoss::Revoked => Error::with(ErrorKind::LeaseLost, "this program revoked the lease"),
     }

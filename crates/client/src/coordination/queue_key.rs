@@ -108,7 +108,7 @@ impl QueueKey {
             return Ok(());
         }
         let unchanged = key(&self.key).create_revision().eq(own.create_revision());
-        self.client.txn().when(unchanged).then(put(&self.key, value).lease(&self.lease)).await.map(|_| ())
+        self.client.txn().when(unchanged).then(put(&self.key, value).lease(&self.lease)).await.map(drop)
     }
 
     /// Deletes the key. Returns whether it still existed.
@@ -134,7 +134,7 @@ impl QueueKey {
         let PendingCleanup { claim, mut deleted_at, delayed_until } = std::mem::take(&mut *self.cleanup.lock());
         if self.owns_lease {
             let lease = self.lease.clone();
-            self.client.core().runtime().spawn(async move {
+            self.client.core.runtime().spawn(async move {
                 // If it fails, the lease expires, and the key with it. A delayed request fails without the lease.
                 lease.revoke().await.ok();
                 drop(claim);
@@ -161,7 +161,7 @@ impl QueueKey {
                 cleanup.keep_deleted(&claims, deleted_at, until).await;
             }
         };
-        self.client.core().runtime().spawn(async move {
+        self.client.core.runtime().spawn(async move {
             tokio::select! {
                 _ = lease_lost => {}
                 () = delete => {}

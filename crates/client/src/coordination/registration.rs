@@ -9,9 +9,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::awaitable::awaitable;
 use crate::coordination::loss::key_deleted;
-use crate::transport::Backoff;
 use crate::txn::{get, key, put};
-use crate::{Client, Error, ErrorKind, IntoBytes, Lease, LeaseLoss, LeaseState, Result, Revision};
+use crate::{Backoff, Client, Error, ErrorKind, IntoBytes, Lease, LeaseLoss, LeaseState, Result, Revision};
 
 /// Default TTL of the lease.
 const TTL: Duration = Duration::from_secs(10);
@@ -78,7 +77,7 @@ impl Register {
         let lease = self.client.lease(self.ttl).await?;
         let written = self.client.put(&self.key, &self.value).lease(&lease).await?;
         let (close, closed) = oneshot::channel();
-        let task = self.client.core().runtime().spawn(self.clone().keep(lease, written, closed));
+        let task = self.client.core.runtime().spawn(self.clone().keep(lease, written, closed));
         Ok(Registration { key: self.key, task: AbortOnDropHandle::new(task), close })
     }
 }
@@ -99,7 +98,7 @@ impl Registration {
     pub async fn close(self) -> Result<()> {
         // The task has ended if the client was closed.
         self.close.send(()).ok();
-        self.task.await.map_err(|_| Error::new(ErrorKind::Closed))?
+        self.task.await.map_err(|_| Error::closed())?
     }
 }
 
@@ -120,7 +119,7 @@ impl Register {
                     Err(error) => error,
                 },
             };
-            if matches!(error.kind(), ErrorKind::Closed) {
+            if error.kind() == ErrorKind::Closed {
                 return Ok(());
             }
             tracing::warn!(key = ?self.key, %error, "not registered, and trying again");
@@ -129,7 +128,7 @@ impl Register {
             tokio::select! {
                 biased;
                 _ = &mut closed => return lease.revoke().await,
-                () = tokio::time::sleep(self.client.core().pause(&mut pauses)) => {}
+                () = self.client.core.back_off(&mut pauses) => {}
             }
         }
     }
@@ -143,12 +142,12 @@ impl Register {
                 deleted = key_deleted(&self.client, self.key.clone(), seen) => deleted?,
             }
         }
-        if self.client.core().lifetime.is_closing() {
-            return Err(Error::new(ErrorKind::Closed));
+        if self.client.core.lifetime.is_closing() {
+            return Err(Error::closed());
         }
         match lease.state() {
             LeaseState::Lost(LeaseLoss::Gone) => *lease = self.client.lease(lease.ttl()).await?,
-            LeaseState::Lost(_) => return Err(Error::new(ErrorKind::Closed)),
+            LeaseState::Lost(_) => return Err(Error::closed()),
             LeaseState::Alive { .. } | LeaseState::Doubtful => {}
         }
         let write = put(&self.key, &self.value).lease(&*lease);

@@ -27,7 +27,6 @@
 
 mod instances;
 
-use std::error::Error;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +36,8 @@ use tonic::transport::channel::Change;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::discovery::instances::Instances;
+use crate::reason::BoxError;
+use crate::transport::sleep_until;
 use crate::{Client, Entry, IntoBytes, KeyRange, KeyValue, Reflector, Result};
 
 /// Number of changes that wait for the next call. An idle channel doesn't apply changes.
@@ -102,7 +103,7 @@ pub async fn channel(client: &Client, prefix: impl IntoBytes) -> Result<Channel>
 /// The same as for [`channel`].
 pub async fn channel_with<E, F>(client: &Client, prefix: impl IntoBytes, endpoint: F) -> Result<Channel>
 where
-    E: Into<Box<dyn Error + Send + Sync>>,
+    E: Into<BoxError>,
     F: Fn(&KeyValue) -> std::result::Result<Endpoint, E> + Send + Sync + 'static,
 {
     let registered = client.reflect(KeyRange::prefix(prefix)).decode(endpoint).start();
@@ -113,7 +114,7 @@ where
 }
 
 /// Creates the endpoint of an instance with its address as the value.
-fn endpoint(instance: &KeyValue) -> std::result::Result<Endpoint, Box<dyn Error + Send + Sync>> {
+fn endpoint(instance: &KeyValue) -> std::result::Result<Endpoint, BoxError> {
     let address = std::str::from_utf8(instance.value())?.trim();
     let url = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
     let endpoint = Endpoint::from_shared(url)?.connect_timeout(CONNECT_TIMEOUT);
@@ -141,13 +142,6 @@ async fn forward(registered: Reflector<Entry<Endpoint>>, channel: Sender<Change<
             }
         }
         current = registered.snapshot();
-    }
-}
-
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(due) => tokio::time::sleep_until(due).await,
-        None => std::future::pending().await,
     }
 }
 

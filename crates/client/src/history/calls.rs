@@ -25,7 +25,7 @@ impl Calls {
     }
 
     async fn call<Q: Unary>(&mut self, purpose: Purpose, request: Q) -> Result<Q::Answer> {
-        let core = self.client.core();
+        let core = &self.client.core;
         let Answered { answer, connection, .. } = core.call(purpose, Retry::Always, request).await.map_err(explain)?;
         let header = Q::header(&answer).unwrap_or_default();
         self.cluster.check(header.cluster_id).map_err(|error| error.at(&connection.endpoint))?;

@@ -6,7 +6,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use crate::transport::runtime;
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 /// Items that a task produces, followed by its error if it fails. Dropping the feed ends the task.
 ///
@@ -37,7 +37,7 @@ impl<T> Feed<T> {
             return Poll::Ready(Some(Ok(item)));
         }
         // A task has no result if its runtime has shut down.
-        let result = ready!(Pin::new(task).poll(cx)).unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed)));
+        let result = ready!(Pin::new(task).poll(cx)).unwrap_or_else(|_| Err(Error::closed()));
         self.task = None;
         Poll::Ready(result.err().map(Err))
     }
@@ -50,7 +50,7 @@ impl<T> Feed<T> {
 impl<T> Output<T> {
     /// Passes on an item, and waits until it was taken. Fails if the feed was dropped.
     pub(super) async fn send(&self, item: T) -> Result<()> {
-        self.0.send(item).await.map_err(|_| Error::new(ErrorKind::Closed))?;
-        self.0.reserve().await.map(drop).map_err(|_| Error::new(ErrorKind::Closed))
+        self.0.send(item).await.map_err(|_| Error::closed())?;
+        self.0.reserve().await.map(drop).map_err(|_| Error::closed())
     }
 }

@@ -43,7 +43,7 @@ impl History {
         let mut calls = Calls::new(&self.client);
         let key = key.into_bytes();
         Scan::new(move |keys_only, output| async move {
-            let namespace = calls.client.namespace().clone();
+            let namespace = calls.client.namespace.clone();
             let mut request = VersionsRequest { key: namespace.key(key)?, keys_only, ..VersionsRequest::default() };
             loop {
                 let page = calls.page(&request).await?;
@@ -64,7 +64,7 @@ impl History {
     pub fn changes(&self, range: KeyRange, after: Revision) -> Scan<Change> {
         let mut calls = Calls::new(&self.client);
         Scan::new(move |keys_only, output| async move {
-            let namespace = calls.client.namespace().clone();
+            let namespace = calls.client.namespace.clone();
             let (key, range_end) = namespace.to_wire(range.covering())?;
             let mut request = ChangesRequest {
                 key,
@@ -100,7 +100,7 @@ impl History {
         let mut calls = Calls::new(&self.client);
         let mut at = at.into();
         Scan::new(move |keys_only, output| async move {
-            let namespace = calls.client.namespace().clone();
+            let namespace = calls.client.namespace.clone();
             for part in range.parts() {
                 let (key, range_end) = namespace.to_wire(&part)?;
                 let mut request = RangeAtRequest { key, range_end, keys_only, ..RangeAtRequest::default() };
@@ -127,7 +127,7 @@ impl History {
         let mut from = from.into();
         let mut to = to.into();
         Scan::new(move |keys_only, output| async move {
-            let namespace = calls.client.namespace().clone();
+            let namespace = calls.client.namespace.clone();
             for part in range.parts() {
                 let (key, range_end) = namespace.to_wire(&part)?;
                 let mut request = DiffRequest { key, range_end, keys_only, ..DiffRequest::default() };
@@ -135,7 +135,8 @@ impl History {
                     request.from = Some(from.to_wire());
                     request.to = Some(to.to_wire());
                     let page = calls.page(&request).await?;
-                    (from, to) = (Stamp::read(page.from)?.into(), Stamp::read(page.to)?.into());
+                    from = Stamp::read(page.from)?.into();
+                    to = Stamp::read(page.to)?.into();
                     output.send(read_each(page.differences, |item| Difference::read(item, &namespace))?).await?;
                     if page.next_key.is_empty() {
                         break;

@@ -140,7 +140,7 @@ impl Task {
 
     /// Delivers the changes up to the newest revision.
     async fn catch_up(&mut self) -> Result<()> {
-        let namespace = self.calls.client.namespace().clone();
+        let namespace = self.calls.client.namespace.clone();
         let (key, range_end) = namespace.to_wire(self.range.covering())?;
         let start = Some(Position { revision: self.seen.next().get(), sub: 0 });
         let mut request = ChangesRequest { key, range_end, start, prev_kv: self.prev_kv, ..ChangesRequest::default() };
@@ -173,11 +173,11 @@ impl Task {
 
     /// Reads a page, and retries until a member is available.
     async fn page(&mut self, request: &ChangesRequest) -> Result<ChangesResponse> {
-        let mut pauses = self.calls.client.core().backoff.start();
+        let mut pauses = self.calls.client.core.backoff.start();
         loop {
             match self.calls.page(request).await {
                 Err(error) if error.is_recoverable() => {
-                    tokio::time::sleep(self.calls.client.core().pause(&mut pauses)).await;
+                    self.calls.client.core.back_off(&mut pauses).await;
                 }
                 result => return result,
             }

@@ -155,8 +155,8 @@ impl Get {
     }
 
     async fn send(mut self) -> Result<Option<KeyValue>> {
-        let namespace = self.client.namespace();
-        let core = self.client.core();
+        let namespace = &self.client.namespace;
+        let core = &self.client.core;
         self.request.key = namespace.key(self.request.key)?;
         let minimum = core.newest_revision.get();
         loop {
@@ -208,10 +208,10 @@ impl Put {
 impl PutPrev {
     async fn send(self) -> Result<Written> {
         let Put { client, op } = self.0;
-        let answer = client.core().write(client.namespace().put(op)?).await?.answer;
+        let answer = client.core.write(client.namespace.put(op)?).await?.answer;
         let revision = revision(answer.header.unwrap_or_default().revision);
-        client.core().newest_revision.observe(revision);
-        Ok(Written { revision, prev: answer.prev_kv.map(|pair| client.namespace().pair(pair)) })
+        client.core.newest_revision.observe(revision);
+        Ok(Written { revision, prev: answer.prev_kv.map(|pair| client.namespace.pair(pair)) })
     }
 }
 
@@ -225,10 +225,10 @@ impl Delete {
     async fn send(self) -> Result<Deleted> {
         let Delete { client, range, prev_kv } = self;
         if let [part] = &range.parts()[..] {
-            let (key, range_end) = client.namespace().to_wire(part)?;
-            let answer = client.core().write(DeleteRangeRequest { key, range_end, prev_kv }).await?.answer;
-            let deleted = client.namespace().deleted(answer);
-            client.core().newest_revision.observe(deleted.revision);
+            let (key, range_end) = client.namespace.to_wire(part)?;
+            let answer = client.core.write(DeleteRangeRequest { key, range_end, prev_kv }).await?.answer;
+            let deleted = client.namespace.deleted(answer);
+            client.core.newest_revision.observe(deleted.revision);
             return Ok(deleted);
         }
         // A segment consists of two intervals. A transaction deletes them atomically.
@@ -249,7 +249,7 @@ impl Compact {
     }
 
     async fn send(self) -> Result<()> {
-        let core = self.client.core();
+        let core = &self.client.core;
         let timeouts = core.timeouts();
         let timeouts = if self.request.physical { timeouts.unlimited_answer() } else { timeouts };
         match core.call_within(timeouts, Purpose::Call, Retry::Always, self.request).await {

@@ -1,12 +1,11 @@
 //! Writes that are applied only if their key has not changed.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use stentor_proto::debug_fields;
 use tokio::time::Instant;
 
 use crate::awaitable::awaitable;
+use crate::transport::within;
 use crate::txn::{PutOp, Txn, TxnAnswer, delete, get, key, put};
 use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
 
@@ -153,9 +152,9 @@ impl ConditionalPut {
         match swap(txn, self.retry && !creates, decide).await {
             // A create is not retried. The key is read instead, if there is time left.
             Err(error) if error.may_have_applied() && creates && self.retry && self.unique => {
-                let left = self.client.core().call_timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
-                let now = tokio::time::timeout(left.unwrap_or(Duration::MAX), self.client.get(&self.key)).await;
-                now.ok().and_then(Result::ok).and_then(|now| decide(&now)).ok_or(error)
+                let left = self.client.core.call_timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
+                let now = within(left, self.client.get(&self.key).into_future()).await;
+                now.and_then(Result::ok).and_then(|now| decide(&now)).ok_or(error)
             }
             swapped => swapped,
         }

@@ -174,7 +174,7 @@ impl ListBuilder {
         ReadPoint::with_retries(self.at, async |mut point| {
             for part in self.options.parts().iter().rev() {
                 if let Some(pair) = point.range(client, part, options.clone()).await?.kvs.into_iter().next() {
-                    return Ok(Some(client.namespace().pair(pair)));
+                    return Ok(Some(client.namespace.pair(pair)));
                 }
             }
             Ok(None)
@@ -201,7 +201,7 @@ impl ListBuilder {
         ReadPoint::with_retries(self.at, async |mut point| {
             let mut pairs = Vec::new();
             for part in self.options.parts() {
-                pairs.extend(client.namespace().pairs(point.range(client, &part, options.clone()).await?.kvs));
+                pairs.extend(client.namespace.pairs(point.range(client, &part, options.clone()).await?.kvs));
             }
             // A segment consists of two intervals.
             pairs.sort_by_key(|pair| Reverse(pair.mod_revision()));

@@ -1,7 +1,7 @@
 use crate::awaitable::awaitable;
-use crate::kv::ListBuilder;
+use crate::kv::{ListBuilder, ReadPoint};
 use crate::watch::WatchBuilder;
-use crate::{Client, ErrorKind, KeyRange, Listing, Result, Watch};
+use crate::{Client, KeyRange, Listing, Result, Revision, Watch};
 
 /// A list followed by a watch; see [`Client::list_then_watch`]. Await it to read the list and start the watch.
 ///
@@ -21,9 +21,6 @@ pub struct ListThenWatch {
     list: ListBuilder,
     watch: WatchBuilder,
 }
-
-/// Maximum number of lists if their revision is compacted before the watch begins.
-const RESTARTS: usize = 5;
 
 impl Client {
     /// Lists all pairs of a range, and then watches every later change, without gaps or repetitions.
@@ -54,13 +51,8 @@ impl ListThenWatch {
     }
 
     async fn start(self) -> Result<(Listing, Watch)> {
-        for _ in 0..RESTARTS {
-            match self.clone().start_once().await {
-                Err(error) if error.kind() == ErrorKind::Compacted => {}
-                other => return other,
-            }
-        }
-        self.start_once().await
+        // A compaction between the list and the watch starts both again.
+        ReadPoint::with_retries(Revision::ZERO, |_| self.clone().start_once()).await
     }
 
     async fn start_once(self) -> Result<(Listing, Watch)> {

@@ -153,7 +153,7 @@ impl Pages {
         };
         let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         self.pair_bytes = bytes.checked_div(answer.kvs.len()).or(self.pair_bytes);
-        let mut pairs = client.namespace().pairs(answer.kvs);
+        let mut pairs = client.namespace.pairs(answer.kvs);
         let part = self.rest.pop_front();
         if answer.more {
             let (Some(part), Some(last)) = (part, pairs.last()) else {
@@ -175,7 +175,7 @@ impl Pages {
 
 impl PageRequest {
     async fn send(self) -> PageAnswer {
-        let (key, range_end) = self.client.namespace().to_wire(&self.part)?;
+        let (key, range_end) = self.client.namespace.to_wire(&self.part)?;
         let request = RangeRequest { key, range_end, ..self.options };
         let tries = AtomicU32::new(0);
         let send = |channel, head| {
@@ -183,7 +183,7 @@ impl PageRequest {
             let limit = i64::try_from((self.entries / fewer).max(1)).unwrap_or(i64::MAX);
             grpc::unary(channel, head, Arc::new(RangeRequest { limit, ..request.clone() }))
         };
-        let core = self.client.core();
+        let core = &self.client.core;
         let _turn = core.turn(Purpose::Bulk, core.call_timeout).await?;
         // The client has chosen the size of the page, so it must not fail because the link is too slow for that.
         let mut timeouts = core.timeouts();
@@ -226,7 +226,7 @@ impl Stream for Pages {
                 return Poll::Pending;
             };
             // The runtime of the task has shut down.
-            let answered = answered.unwrap_or_else(|_| Err(Error::new(ErrorKind::Closed)));
+            let answered = answered.unwrap_or_else(|_| Err(Error::closed()));
             if let Some(page) = self.accept(answered) {
                 return Poll::Ready(Some(page));
             }

@@ -80,9 +80,9 @@ impl ReadPoint {
         part: &KeyInterval,
         options: RangeRequest,
     ) -> Result<RangeResponse> {
-        let (key, range_end) = client.namespace().to_wire(part)?;
+        let (key, range_end) = client.namespace.to_wire(part)?;
         let request = RangeRequest { key, range_end, revision: self.revision.get(), ..options };
-        let answered = client.core().call(Purpose::Call, Retry::Always, request).await;
+        let answered = client.core.call(Purpose::Call, Retry::Always, request).await;
         self.check(client, answered)
     }
 
@@ -96,7 +96,7 @@ impl ReadPoint {
         let header = answer.header.unwrap_or_default();
         self.cluster.check(header.cluster_id).map_err(|error| error.at(&connection.endpoint))?;
         let at = revision(header.revision);
-        client.core().newest_revision.observe(at);
+        client.core.newest_revision.observe(at);
         if self.revision == Revision::ZERO {
             self.revision = at;
         }

@@ -101,7 +101,7 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, the lease may or may not have been revoked.
     pub async fn lease_revoke(&self, lease: impl Into<LeaseId>) -> Result<()> {
-        self.core().revoke(lease.into()).await
+        self.core.revoke(lease.into()).await
     }
 
     /// Renews a lease once and returns its new time to live, or `None` if it doesn't exist or has expired.
@@ -112,7 +112,7 @@ impl Client {
     /// # Cancel safety
     /// If the future is dropped, the lease may or may not have been renewed.
     pub async fn lease_renew(&self, lease: impl Into<LeaseId>) -> Result<Option<Duration>> {
-        let core = self.core();
+        let core = &self.core;
         let renewed = core.renew(lease.into(), core.timeouts()).await?;
         Ok((!renewed.ttl.is_zero()).then_some(renewed.ttl))
     }
@@ -151,7 +151,7 @@ impl LeaseGrant {
     pub(super) async fn grant(self) -> Result<(Granted, Instant)> {
         let retry = if self.request.id == 0 { Retry::Always } else { Retry::IfNotApplied };
         let Answered { answer, connection, sent, .. } =
-            self.client.core().call(Purpose::Lease, retry, self.request).await?;
+            self.client.core.call(Purpose::Lease, retry, self.request).await?;
         let id = LeaseId::new(answer.id).ok_or_else(|| {
             let error = Error::unexpected("the granted lease has no ID").at(&connection.endpoint);
             if retry == Retry::Always { error } else { error.ambiguous() }
@@ -171,7 +171,7 @@ impl TimeToLive {
         let answer = self.client.read(self.request).await?;
         // A missing lease has a TTL of -1. The remaining time of an expiring one can be negative.
         let (Some(id), true) = (LeaseId::new(answer.id), answer.granted_ttl > 0) else { return Ok(None) };
-        let namespace = self.client.namespace();
+        let namespace = &self.client.namespace;
         Ok(Some(LeaseInfo {
             id,
             remaining: from_seconds(answer.ttl),
@@ -207,7 +207,7 @@ impl Core {
 
     pub(super) async fn revoke(&self, lease: LeaseId) -> Result<()> {
         let request = LeaseRevokeRequest { id: lease.get() };
-        self.call(Purpose::Lease, Retry::IfNotApplied, request).await.map(|_| ())
+        self.call(Purpose::Lease, Retry::IfNotApplied, request).await.map(drop)
     }
 }
 

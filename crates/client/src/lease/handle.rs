@@ -12,11 +12,10 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 
 use crate::awaitable::awaitable;
-use crate::lease::calls::LeaseGrant;
-use crate::lease::claims::Claims;
 use crate::lease::keeper::{Keeper, KeeperHandle};
 use crate::lease::renewal::Validity;
-use crate::transport::runtime;
+use crate::lease::{Claims, LeaseGrant};
+use crate::transport::{runtime, within};
 use crate::{Client, Error, ErrorKind, Granted, LeaseId, LeaseLoss, LeaseState, Result};
 
 /// Lease that renews itself; see [`Client::lease`]. Clones refer to the same lease.
@@ -92,10 +91,10 @@ impl LeaseBuilder {
 
     async fn start(self) -> Result<Lease> {
         // Closing the client waits for the grant, to revoke the lease.
-        let guard = self.client.core().lifetime.add_lease()?;
+        let guard = self.client.core.lifetime.add_lease()?;
         let (granted, sent) = self.grant.grant().await?;
-        let (task, keeper) = Keeper::new(self.client.shared_core(), granted, sent, guard);
-        self.client.core().runtime().spawn(task.run());
+        let (task, keeper) = Keeper::new(self.client.shared_core.clone(), granted, sent, guard);
+        self.client.core.runtime().spawn(task.run());
         Ok(Lease(Arc::new(Inner { granted, client: self.client, keeper, claims: Arc::default() })))
     }
 }
@@ -206,15 +205,11 @@ impl Lease {
     pub async fn revoke(&self) -> Result<()> {
         runtime::current()?;
         self.0.keeper.revoke_requested.send_replace(true);
-        let lost = self.lost();
-        let loss = match self.0.client.core().call_timeout {
-            None => lost.await,
-            Some(timeout) => tokio::time::timeout(timeout, lost).await.map_err(|_| {
-                Error::with(ErrorKind::Ambiguous, "the lease was not revoked in time, but is no longer renewed")
-            })?,
-        };
+        let loss = within(self.0.client.core.call_timeout, self.lost()).await.ok_or_else(|| {
+            Error::with(ErrorKind::Ambiguous, "the lease was not revoked in time, but is no longer renewed")
+        })?;
         match loss {
-            LeaseLoss::Closed => Err(Error::new(ErrorKind::Closed)),
+            LeaseLoss::Closed => Err(Error::closed()),
             LeaseLoss::Gone | LeaseLoss::Revoked => Ok(()),
         }
     }

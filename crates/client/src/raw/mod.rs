@@ -28,14 +28,13 @@ use bytes::Bytes;
 use futures_core::future::BoxFuture;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AuthenticateRequest;
-use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status};
 use tracing::Instrument as _;
 
 use crate::transport::grpc::{self, AnyRequest};
 use crate::transport::{
-    DialHistory, Dialed, HEAD_START, NO_LIMIT, Secret, SecretKind, Source, first_of, header, spans, until, unusable,
+    DialHistory, Dialed, HEAD_START, NO_LIMIT, Secret, SecretKind, Source, first_of, header, spans, unusable, within,
 };
 use crate::{ClientBuilder, Endpoint};
 
@@ -180,8 +179,7 @@ impl Client {
     }
 
     async fn in_time<T>(&self, answer: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
-        let deadline = self.call_timeout.map(|timeout| Instant::now() + timeout);
-        until(deadline, answer).await.ok_or(Error::DeadlineExceeded)?.map_err(|status| self.error(&status))
+        within(self.call_timeout, answer).await.ok_or(Error::DeadlineExceeded)?.map_err(|status| self.error(&status))
     }
 
     fn error(&self, status: &Status) -> Error {

@@ -21,7 +21,7 @@ impl crate::Client {
     /// callers need a deadline. Cancel safe.
     pub fn pooled_channel(&self, purpose: Purpose) -> BoxFuture<'_, PooledChannel> {
         Box::pin(async move {
-            let pool = self.core().pool.clone();
+            let pool = self.core.pool.clone();
             let connection = pool.connection(purpose, None).await;
             PooledChannel { channel: connection.channel.clone(), connection, pool }
         })
@@ -44,7 +44,7 @@ impl PooledChannel {
 
     /// Returns the server's limit for the concurrent calls on this connection, if it has one. Further calls wait.
     pub fn max_streams(&self) -> Option<u32> {
-        self.connection.max_streams()
+        self.connection.state.max_streams()
     }
 
     /// Records that the endpoint has answered a call.
@@ -55,7 +55,7 @@ impl PooledChannel {
     /// Classifies the failure of a call, and stops using the endpoint if it is the cause. A passed deadline is no sign
     /// of that, since the caller may have set a short one.
     pub fn failed(&self, status: &tonic::Status) -> Fault {
-        let fault = self.connection.fault(status);
+        let fault = self.connection.state.fault(status);
         self.pool.report(&self.connection, &fault);
         fault
     }

@@ -170,7 +170,7 @@ impl<V> Clone for Change<V> {
 
 impl<V> Clone for Changes<V> {
     fn clone(&self) -> Self {
-        Changes { changes: self.changes.clone(), revision: self.revision, by_difference: self.by_difference }
+        Changes { changes: self.changes.clone(), ..*self }
     }
 }
 

@@ -15,6 +15,7 @@ use crate::reflector::entry::Slot;
 use crate::reflector::shared::SharedCopy;
 use crate::reflector::store::Store;
 use crate::reflector::task::Task;
+use crate::transport::within;
 use crate::{
     DecodeError, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, Pair, ReflectorStatus, Result, Revision, Snapshot,
 };
@@ -56,7 +57,7 @@ struct Owner<V> {
 impl<V: Pair> Reflector<V> {
     pub(super) fn start(options: ReflectBuilder<V>) -> Reflector<V> {
         let shared = Arc::new(SharedCopy::new());
-        let task = options.client.core().runtime().spawn(Task::new(options.clone(), shared.clone()).run());
+        let task = options.client.core.runtime().spawn(Task::new(options.clone(), shared.clone()).run());
         Reflector(Arc::new(Owner { options, shared, _task: AbortOnDropHandle::new(task) }))
     }
 
@@ -136,16 +137,9 @@ impl<V: Pair> Reflector<V> {
         let now = self.options().client.list(KeyRange::key(&key)).keys_only().await?;
         let modified = now.pairs().first().map(KeyValue::mod_revision);
         let caught_up = self.caught_up(&key, modified, now.revision());
-        match self.options().client.core().call_timeout {
-            None => caught_up.await?,
-            Some(timeout) => match tokio::time::timeout(timeout, caught_up).await {
-                Ok(caught_up) => caught_up?,
-                Err(_) => {
-                    let text = format!("the copy has not reached revision {}", now.revision());
-                    return Err(Error::with(ErrorKind::DeadlineExceeded, text));
-                }
-            },
-        }
+        within(self.options().client.core.call_timeout, caught_up).await.ok_or_else(|| {
+            Error::with(ErrorKind::DeadlineExceeded, format!("the copy has not reached revision {}", now.revision()))
+        })??;
         match self.shared().read().slot(&key) {
             None => Ok(None),
             Some(Slot::Valid(value)) => Ok(Some(value.clone())),
@@ -158,7 +152,7 @@ impl<V: Pair> Reflector<V> {
     async fn caught_up(&self, key: &Bytes, modified: Option<Revision>, revision: Revision) -> Result<()> {
         let shared = self.shared();
         let same = |store: &Store<V>| {
-            let mine = store.slot(key).map(|slot: &Slot<V>| slot.pair().mod_revision());
+            let mine = store.slot(key).map(|slot| slot.pair().mod_revision());
             mine == modified || mine > Some(revision)
         };
         let _waiting = shared.waiters.wait_for(revision);

@@ -81,7 +81,7 @@ impl<V: Pair> Latest<V> {
             return Err(error.clone().into());
         }
         let (sender, receiver) = watch::channel(now.entries().first().cloned());
-        copy.options().client.core().runtime().clone().spawn(async move {
+        copy.options().client.core.runtime().clone().spawn(async move {
             loop {
                 tokio::select! {
                     () = sender.closed() => return,

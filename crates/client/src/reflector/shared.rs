@@ -1,7 +1,6 @@
 //! State shared by the task and the handles of a reflector.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
@@ -118,7 +117,7 @@ impl Waiters {
 
     /// Returns whether a caller waits for something beyond `revision`.
     pub(super) fn is_beyond(&self, revision: Revision) -> bool {
-        self.waiting.lock().range((Bound::Excluded(revision), Bound::Unbounded)).next().is_some()
+        self.waiting.lock().keys().next_back() > Some(&revision)
     }
 }
 

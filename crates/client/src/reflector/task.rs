@@ -38,7 +38,7 @@ pub(super) struct Task<V: Pair> {
 
 impl<V: Pair> Task<V> {
     pub(super) fn new(options: ReflectBuilder<V>, shared: Arc<SharedCopy<V>>) -> Task<V> {
-        let random = options.client.core().fork_random();
+        let random = options.client.core.fork_random();
         let list = Revision::ZERO.into();
         let pauses = Backoff::default().longest(LONGEST_PAUSE).start();
         Task { options, list, pauses, random, shared }
@@ -115,7 +115,7 @@ impl<V: Pair> Task<V> {
                 item = watch.next() => match item {
                     Some(Ok(item)) => self.take(item),
                     Some(Err(error)) => return error,
-                    None => return Error::new(ErrorKind::Closed),
+                    None => return Error::closed(),
                 },
                 () = self.shared.waiters.added.notified() => progress.schedule_soon(),
                 () = progress.due() => control.request_progress(),
@@ -159,7 +159,7 @@ impl<V: Pair> Task<V> {
     fn decode(&self, pair: &KeyValue) -> Decoded<V> {
         let decoded = (self.options.decode)(pair.detached());
         if let Err(error) = &decoded {
-            let key = self.options.client.namespace().text(error.pair().key());
+            let key = self.options.client.namespace.text(error.pair().key());
             let revision = error.pair().mod_revision();
             tracing::warn!(key, %revision, reason = %describe(error.reason()), "can't decode a value");
         }
@@ -201,6 +201,6 @@ impl ProgressRequests {
 /// If the task ends for any reason, including the end of its runtime, waiting callers receive an error.
 impl<V: Pair> Drop for Task<V> {
     fn drop(&mut self) {
-        self.shared.end(Error::new(ErrorKind::Closed));
+        self.shared.end(Error::closed());
     }
 }

@@ -351,7 +351,7 @@ impl Run {
         for which in 0..self.subscribers.len() {
             while self.take_one(which) {}
         }
-        self.store.end(Error::new(ErrorKind::Closed));
+        self.store.end(Error::closed());
         for subscriber in &self.subscribers {
             let last = self.store.poll_take(subscriber.id, &mut Context::from_waker(Waker::noop()));
             assert!(matches!(last, Poll::Ready(Some(Err(error))) if error.kind() == ErrorKind::Closed));
@@ -462,6 +462,6 @@ fn permission_errors_are_reported_until_they_are_resolved() {
     state.listed();
     assert!(state.refusal().is_none());
     assert!(state.status(later).last_error.is_some() && state.status(later).lists == 1);
-    state.ended = Some(Error::new(ErrorKind::Closed));
+    state.ended = Some(Error::closed());
     assert_eq!(state.refusal().map(Error::kind), Some(ErrorKind::Closed));
 }

@@ -14,16 +14,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Status};
 use tracing::{Instrument as _, Span};
 
-use crate::error::Error;
+use crate::Error;
 use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
-use crate::transport::activity::{Activity, Tracked};
-use crate::transport::backoff::Pauses;
-use crate::transport::call::{Answered, Core, Limit, Plan, Retry};
-use crate::transport::connection::{Connection, Purpose};
+use crate::transport::activity::Tracked;
 use crate::transport::hedge::{Hedges, RESPITE};
-use crate::transport::observe::Counter;
 use crate::transport::token::Token;
-use crate::transport::{require_leader, runtime, spans};
+use crate::transport::{
+    Activity, Answered, Connection, Core, Counter, Limit, Pauses, Plan, Purpose, Retry, require_leader, runtime, spans,
+};
 
 /// Minimum delay before a busy server is called again. A silent call waits as long before it asks again to hedge.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
@@ -210,7 +208,7 @@ impl<'a> Call<'a> {
     /// Returns the answer of an attempt, unless it has failed or comes from another cluster.
     fn accept(&self, sent: &Sent, outcome: Outcome) -> Result<Answered<AnyAnswer>, Fault> {
         let connection = sent.connection.clone();
-        let (header, answer) = outcome.map_err(|status| connection.fault(&status))?;
+        let (header, answer) = outcome.map_err(|status| connection.state.fault(&status))?;
         // Identified first, or an endpoint of another cluster would count as recovered.
         if !self.core.pinned {
             self.core.pool.identify(&connection, header)?;

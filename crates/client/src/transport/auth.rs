@@ -3,22 +3,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AuthenticateRequest;
+use stentor_proto::{EtcdError, debug_fields};
 use tokio::time::Instant;
 
-use crate::error::{Error, ErrorKind};
 use crate::fault::{Fault, Reaction};
 use crate::reason::Reason;
-use crate::transport::backoff::{Backoff, Pauses};
-use crate::transport::connection::Purpose;
-use crate::transport::credentials::{Secret, SecretKind, SecretSource};
-use crate::transport::panics::caught;
-use crate::transport::pool::Pool;
-use crate::transport::random::Random;
+use crate::transport::credentials::{SecretKind, SecretSource};
 use crate::transport::renewal::{Lifetime, Renewal, Usage};
 use crate::transport::single_flight::SingleFlight;
 use crate::transport::token::{Token, header, unusable};
+use crate::transport::{Pauses, Pool, Purpose, Random, caught};
+use crate::{Backoff, Error, ErrorKind, Secret};
 
 /// The client's credentials and its current token. Shared with the clients of single members.
 pub(crate) struct Auth {
@@ -255,11 +251,7 @@ async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String
     }
 }
 
-impl fmt::Debug for Auth {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Auth").field("source", &self.login.source).finish_non_exhaustive()
-    }
-}
+debug_fields!(Auth { source: login.source });
 
 impl fmt::Debug for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -5,8 +5,7 @@ use std::time::Duration;
 use ::backoff::backoff::Backoff as _;
 use ::backoff::{ExponentialBackoff, ExponentialBackoffBuilder};
 
-use crate::transport::duration::bounded;
-use crate::transport::random::Random;
+use crate::transport::{Random, bounded};
 
 /// Exponential backoff: the delay before a retry.
 ///

@@ -1,35 +1,26 @@
 //! Unary calls: endpoint selection, retries and deadlines.
 
 use std::any::type_name;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use parking_lot::Mutex;
-use stentor_proto::bug;
 use stentor_proto::etcdserverpb::ResponseHeader;
+use stentor_proto::{bug, debug_fields};
 use tokio::runtime::Handle;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Request, Status};
 
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind, Result};
 use crate::keyspace::NewestRevision;
 use crate::transport::activity::Tracked;
 use crate::transport::attempts::{self, AnyAnswer, SendAttempt};
-use crate::transport::auth::Auth;
-use crate::transport::backoff::{Backoff, Pauses};
-use crate::transport::connection::{Connection, Purpose};
 use crate::transport::hedge::Hedges;
 use crate::transport::in_flight::InFlight;
-use crate::transport::lifetime::Lifetime;
-use crate::transport::methods::Unary;
-use crate::transport::observe::Observer;
-use crate::transport::pool::Pool;
-use crate::transport::random::Random;
-use crate::transport::sync::EndpointSync;
-use crate::transport::{grpc, runtime};
+use crate::transport::{
+    Auth, Connection, EndpointSync, Lifetime, Observer, Pauses, Pool, Purpose, Random, Unary, grpc, runtime, within,
+};
+use crate::{Backoff, Endpoint, Error, ErrorKind, Result};
 
 /// State shared by all parts of a client. Clones share most of it, but may have different settings.
 #[derive(Clone)]
@@ -198,7 +189,6 @@ impl Core {
         Box::pin(async move {
             runtime::current()?;
             self.lifetime.check()?;
-            let deadline = self.call_timeout.map(|timeout| Instant::now() + timeout);
             self.endpoint_sync.start(self);
             let checked = async {
                 self.auth.token(None).await.map_err(|fault| Error::from_fault(&fault))?;
@@ -208,7 +198,7 @@ impl Core {
             let mut distrust = self.pool.distrust();
             let checked = tokio::select! {
                 biased;
-                checked = until(deadline, checked) => checked,
+                checked = within(self.call_timeout, checked) => checked,
                 Ok(()) = distrust.changed() => None,
             };
             checked.unwrap_or_else(|| {
@@ -239,6 +229,11 @@ impl Core {
     pub(crate) fn pause(&self, pauses: &mut Pauses) -> Duration {
         pauses.after_failure(&mut self.random.lock())
     }
+
+    /// Waits for the next of the pauses.
+    pub(crate) fn back_off(&self, pauses: &mut Pauses) -> Sleep {
+        sleep(self.pause(pauses))
+    }
 }
 
 fn mistyped(plan: Plan) -> Error {
@@ -246,16 +241,4 @@ fn mistyped(plan: Plan) -> Error {
     Error::internal()
 }
 
-/// Runs a future until the deadline. Returns `None` if that passed first.
-pub(crate) async fn until<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
-    match deadline {
-        None => Some(future.await),
-        Some(deadline) => tokio::time::timeout_at(deadline, future).await.ok(),
-    }
-}
-
-impl fmt::Debug for Core {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Core").field("endpoints", &self.pool).field("auth", &self.auth).finish_non_exhaustive()
-    }
-}
+debug_fields!(Core { endpoints: pool, auth });

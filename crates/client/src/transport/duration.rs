@@ -20,6 +20,14 @@ pub(crate) async fn sleep_until(due: Option<Instant>) {
     }
 }
 
+/// Runs a future for at most `timeout`, if there is one. Returns `None` if that passed first.
+pub(crate) async fn within<T>(timeout: Option<Duration>, future: impl Future<Output = T>) -> Option<T> {
+    match timeout {
+        None => Some(future.await),
+        Some(timeout) => tokio::time::timeout(timeout, future).await.ok(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,10 +7,8 @@ use futures_core::future::BoxFuture;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::transport::call::Core;
-use crate::transport::connection::Purpose;
-use crate::transport::runtime;
+use crate::transport::{Core, Purpose, runtime};
+use crate::{Error, ErrorKind, Result};
 
 /// Calls in progress of a client and its clones.
 #[derive(Debug)]
@@ -60,7 +58,7 @@ impl Core {
             Purpose::Watch => &self.in_flight.watches,
         };
         // The semaphores are never closed.
-        let closed = |_| Error::new(ErrorKind::Closed);
+        let closed = |_| Error::closed();
         let Some(timeout) = timeout else { return queue.acquire().await.map_err(closed) };
         let mut turn = pin!(queue.acquire());
         let begun = Instant::now();

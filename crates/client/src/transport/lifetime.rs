@@ -2,7 +2,7 @@
 
 use tokio::sync::watch;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 
 /// Lifetime of a client and its clones.
 #[derive(Clone, Debug, Default)]
@@ -39,7 +39,7 @@ impl Lifetime {
         // Counted before the check, so that a client that is closed at the same time waits for it.
         self.leases.send_modify(|leases| leases.active += 1);
         let guard = LeaseGuard(self.clone());
-        if self.is_closing() { Err(Error::new(ErrorKind::Closed)) } else { Ok(guard) }
+        if self.is_closing() { Err(Error::closed()) } else { Ok(guard) }
     }
 
     /// Refuses new leases, and has all others revoked.
@@ -58,7 +58,7 @@ impl Lifetime {
 
     /// Returns an error if the client is closed.
     pub(crate) fn check(&self) -> Result<()> {
-        if *self.phase.borrow() == Phase::Closed { Err(Error::new(ErrorKind::Closed)) } else { Ok(()) }
+        if *self.phase.borrow() == Phase::Closed { Err(Error::closed()) } else { Ok(()) }
     }
 
     // The senders live as long as `self`, so waiting can't fail.
@@ -102,6 +102,7 @@ impl Drop for LeaseGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ErrorKind;
 
     #[tokio::test]
     async fn closing_waits_for_leases_and_refuses_new_ones() {

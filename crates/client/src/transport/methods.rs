@@ -5,7 +5,6 @@ use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::relaypb;
 
 /// The request of a unary method.
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub trait Unary: Message + 'static {
     /// The response.
     type Answer: Message + Default + 'static;

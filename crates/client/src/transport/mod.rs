@@ -48,10 +48,7 @@ pub(crate) use activity::Activity;
 pub(crate) use auth::{Auth, Source};
 pub use backoff::Backoff;
 pub(crate) use backoff::Pauses;
-#[cfg(feature = "raw")]
-pub(crate) use call::until;
 pub(crate) use call::{Answered, Core, Limit, Plan, Retry, Timeouts};
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub use connection::Purpose;
 #[cfg(feature = "tls")]
 pub use connection::Tls;
@@ -65,10 +62,9 @@ pub(crate) use connection::{DialHistory, Dialed};
 pub use credentials::Secret;
 #[cfg(feature = "raw")]
 pub(crate) use credentials::SecretKind;
-pub(crate) use duration::{bounded, sleep_until};
+pub(crate) use duration::{bounded, sleep_until, within};
 pub(crate) use grpc::{NO_LIMIT, require_leader, stub};
 pub(crate) use lifetime::{LeaseGuard, Lifetime};
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub use methods::Unary;
 pub(crate) use observe::Observer;
 pub use observe::{ClientEvent, Counter, Metrics};

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::endpoint::Endpoint;
-use crate::error::Error;
+use crate::{Endpoint, Error};
 
 /// Event in the life of a client. See [`ClientBuilder::on_event`](crate::ClientBuilder::on_event).
 #[derive(Clone, Debug)]

@@ -5,8 +5,7 @@
 use tracing::Span;
 use tracing::field::{Empty, display};
 
-use crate::endpoint::Endpoint;
-use crate::keyspace::{KeyRange, Revision};
+use crate::{Endpoint, KeyRange, Revision};
 
 /// Creates the span of a unary call with all its attempts. `request` is the path of a type.
 pub(crate) fn call(request: &'static str) -> Span {

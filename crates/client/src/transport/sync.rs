@@ -7,10 +7,8 @@ use parking_lot::Mutex;
 use stentor_proto::etcdserverpb::MemberListRequest;
 use tokio::task::JoinSet;
 
-use crate::endpoint::Endpoint;
-use crate::error::{Error, ErrorKind, Result};
-use crate::transport::call::{Core, Retry};
-use crate::transport::connection::Purpose;
+use crate::transport::{Core, Purpose, Retry};
+use crate::{Endpoint, Error, ErrorKind, Result};
 
 impl Core {
     pub(crate) async fn sync_endpoints(&self) -> Result<()> {

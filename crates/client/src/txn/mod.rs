@@ -151,13 +151,13 @@ impl Txn {
     }
 
     async fn send_as(self, retry: Retry) -> Result<TxnAnswer> {
-        let namespace = self.client.namespace();
+        let namespace = &self.client.namespace;
         let mut request = namespace.txn(&self.body)?;
-        let is_fenced = !self.client.fences().is_empty() && self.body.writes();
+        let is_fenced = !self.client.fences.is_empty() && self.body.writes();
         if is_fenced {
-            request = fence::wrap(request, self.client.fences())?;
+            request = fence::wrap(request, &self.client.fences)?;
         }
-        let answered = self.client.core().call(Purpose::Call, retry, request).await?;
+        let answered = self.client.core.call(Purpose::Call, retry, request).await?;
         let Answered { answer, connection: Connection { endpoint, .. }, maybe_applied_before, .. } = answered;
         if is_fenced && !answer.succeeded {
             let lost = Error::with(ErrorKind::LeaseLost, "the fenced write was refused").at(&endpoint);
@@ -168,7 +168,7 @@ impl Txn {
             let error = Error::unexpected("the response doesn't match the operations of the transaction").at(&endpoint);
             return Err(if retry == Retry::Always { error } else { error.ambiguous() });
         };
-        self.client.core().newest_revision.observe(outcome.revision);
+        self.client.core.newest_revision.observe(outcome.revision);
         Ok(TxnAnswer { outcome, maybe_applied_before, endpoint })
     }
 }

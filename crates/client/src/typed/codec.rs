@@ -1,6 +1,6 @@
-use std::error::Error;
-
 use bytes::Bytes;
+
+use crate::reason::BoxError;
 
 /// Encoding of the values of a [`Collection`](crate::typed::Collection).
 ///
@@ -41,20 +41,20 @@ pub trait Codec<T>: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns an error for values that the encoding can't represent.
-    fn encode(&self, value: &T) -> Result<Bytes, Box<dyn Error + Send + Sync>>;
+    fn encode(&self, value: &T) -> Result<Bytes, BoxError>;
 
     /// Decodes a value.
     ///
     /// # Errors
     /// Returns an error for invalid data.
-    fn decode(&self, bytes: &[u8]) -> Result<T, Box<dyn Error + Send + Sync>>;
+    fn decode(&self, bytes: &[u8]) -> Result<T, BoxError>;
 
     /// Encodes a value that replaces a stored one, and keeps the fields of that which `T` doesn't have. By default,
     /// nothing is kept.
     ///
     /// # Errors
     /// Returns the errors of [`encode`](Self::encode), or an error if it is uncertain where such a field belongs.
-    fn encode_over(&self, value: &T, stored: &[u8]) -> Result<Bytes, Box<dyn Error + Send + Sync>> {
+    fn encode_over(&self, value: &T, stored: &[u8]) -> Result<Bytes, BoxError> {
         let _ = stored;
         self.encode(value)
     }

@@ -8,7 +8,7 @@ use crate::reason::{BoxError, Reason};
 use crate::reflector::{Latest, ReflectBuilder};
 use crate::txn::stm::Transaction;
 use crate::txn::{delete, key, put};
-use crate::typed::codec::Codec;
+use crate::typed::Codec;
 use crate::{
     Client, DecodeError, Entry, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision, Snapshot,
     Swap,
@@ -19,7 +19,7 @@ use crate::{
 /// All keys are relative to the prefix, in arguments and in results.
 pub struct Collection<T> {
     /// Client of the prefix as a namespace.
-    client: Client,
+    pub(crate) client: Client,
     codec: Arc<dyn Codec<T>>,
     /// Lease for new and changed keys.
     lease: Option<LeaseId>,
@@ -79,7 +79,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
         let key = key.into_bytes();
         let value = self.encode(value)?;
         // Only transactions are fenced.
-        match (self.client.fences(), self.lease) {
+        match (self.client.fences.as_slice(), self.lease) {
             ([], None) => self.client.put(key, value).await,
             ([], Some(lease)) => self.client.put(key, value).lease(lease).await,
             (_, None) => Ok(self.client.txn().then(put(key, value)).await?.revision),
@@ -276,7 +276,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # Cancel safety
     /// If the future is dropped, the key may or may not have been deleted.
     pub async fn delete(&self, key: impl IntoBytes) -> Result<bool> {
-        if self.client.fences().is_empty() {
+        if self.client.fences.is_empty() {
             return Ok(self.client.delete(key).await?.count > 0);
         }
         let name = key.into_bytes();
@@ -329,10 +329,6 @@ impl<T: Send + Sync + 'static> Collection<T> {
     pub fn latest(&self, key: impl IntoBytes) -> Latest<Entry<T>> {
         let codec = self.codec.clone();
         self.client.latest(key).decode(move |pair| codec.decode(pair.value()))
-    }
-
-    pub(crate) fn client(&self) -> &Client {
-        &self.client
     }
 
     pub(crate) fn with_client(&self, client: Client) -> Collection<T> {

@@ -3,9 +3,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::reason::BoxError;
-use crate::typed::codec::Codec;
-use crate::typed::collection::Collection;
-use crate::typed::unknown;
+use crate::typed::{Codec, Collection, unknown};
 use crate::{Client, IntoBytes};
 
 /// JSON encoding of any type that implements the traits of serde; see [`Client::json`].

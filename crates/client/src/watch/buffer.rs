@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use stentor_proto::etcdserverpb::WatchResponse;
 
-use crate::{Batch, Endpoint, Error, ErrorKind, Interruption, Revision, WatchItem};
+use crate::{Batch, Endpoint, Error, Interruption, Revision, WatchItem};
 
 /// Handle to the buffer, shared by the watch, which takes items, and its group, which adds them.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub(crate) struct OptionalItems {
     pub(crate) notices: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 enum Stage {
     /// The server has not confirmed the watcher yet.
     #[default]
@@ -125,7 +125,7 @@ impl Buffer {
 
     pub(crate) fn created(&self) {
         let mut inner = self.0.lock();
-        if matches!(inner.stage, Stage::Starting) {
+        if inner.stage == Stage::Starting {
             inner.stage = Stage::Running;
             inner.wake();
         }
@@ -152,7 +152,7 @@ impl Buffer {
     /// Adds the last item: an error, or the end requested by the program.
     pub(crate) fn end(&self, error: Option<Error>) {
         let mut inner = self.0.lock();
-        if !matches!(inner.stage, Stage::Ended) {
+        if inner.stage != Stage::Ended {
             inner.stage = Stage::Ended;
             inner.put(Entry::End(error));
         }
@@ -174,7 +174,7 @@ impl Buffer {
     /// Returns whether the program still holds the watch.
     pub(crate) fn is_wanted(&self) -> bool {
         let inner = self.0.lock();
-        !inner.abandoned && !matches!(inner.stage, Stage::Ended)
+        !inner.abandoned && inner.stage != Stage::Ended
     }
 
     // The watch's side.
@@ -200,7 +200,7 @@ impl Buffer {
                     Entry::End(error) => Some(error.clone()),
                     _ => None,
                 });
-                return Poll::Ready(Err(error.flatten().unwrap_or_else(|| Error::new(ErrorKind::Closed))));
+                return Poll::Ready(Err(error.flatten().unwrap_or_else(Error::closed)));
             }
             Stage::Starting => {}
         }
@@ -287,6 +287,7 @@ impl Inner {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ErrorKind;
 
     fn batch(revision: i64) -> Batch {
         Batch::new(Vec::new(), Revision::new(revision).unwrap())
@@ -372,7 +373,7 @@ mod tests {
         buffer.created();
         buffer.push(batch(1), 1);
         buffer.end(Some(Error::new(ErrorKind::Cancelled)));
-        buffer.end(Some(Error::new(ErrorKind::Closed)));
+        buffer.end(Some(Error::closed()));
         assert!(matches!(take(&buffer).unwrap().item, Some(Ok(WatchItem::Events(_)))));
         assert!(matches!(take(&buffer).unwrap().item, Some(Err(e)) if e.kind() == ErrorKind::Cancelled));
         assert!(take(&buffer).is_none());

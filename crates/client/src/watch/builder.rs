@@ -1,18 +1,15 @@
-use std::sync::Arc;
 use std::time::Duration;
 
 use stentor_proto::debug_fields;
 
 use crate::awaitable::awaitable;
-use crate::keyspace::Namespace;
 use crate::kv::ReadPoint;
-use crate::transport::{Core, Purpose, runtime};
+use crate::transport::{Purpose, runtime};
 use crate::watch::buffer::{Buffer, OptionalItems};
-use crate::watch::lazy_hub::LazyHub;
 use crate::watch::resume::{Spec, Start, Watcher};
-use crate::{Error, ErrorKind, KeyRange, Result, Revision, Watch};
+use crate::{Client, Error, ErrorKind, KeyRange, Result, Revision, Watch};
 
-/// Watch request; see [`Client::watch`](crate::Client::watch). Await it to start the watch.
+/// Watch request; see [`Client::watch`]. Await it to start the watch.
 ///
 /// # Errors
 /// Returns permanent errors of the server: [`Compacted`](crate::ErrorKind::Compacted),
@@ -25,9 +22,7 @@ use crate::{Error, ErrorKind, KeyRange, Result, Revision, Watch};
 #[derive(Clone)]
 #[must_use = "a watch starts when it is awaited"]
 pub struct WatchBuilder {
-    hub: Arc<LazyHub>,
-    core: Arc<Core>,
-    namespace: Namespace,
+    client: Client,
     spec: Spec,
     buffer_bytes: usize,
     optional_items: OptionalItems,
@@ -38,17 +33,13 @@ pub struct WatchBuilder {
 const BUFFER_BYTES: usize = 8 << 20;
 
 impl WatchBuilder {
-    pub(crate) fn new(hub: Arc<LazyHub>, core: Arc<Core>, namespace: Namespace, range: KeyRange) -> WatchBuilder {
-        let spec = Spec::new(range, Start::Now);
-        let ready_timeout = core.call_timeout;
+    pub(crate) fn new(client: &Client, range: KeyRange) -> WatchBuilder {
         WatchBuilder {
-            hub,
-            core,
-            namespace,
-            spec,
+            client: client.clone(),
+            spec: Spec::new(range, Start::Now),
             buffer_bytes: BUFFER_BYTES,
             optional_items: OptionalItems::default(),
-            ready_timeout,
+            ready_timeout: client.core.call_timeout,
         }
     }
 
@@ -197,7 +188,7 @@ impl WatchBuilder {
         self.spec.responses = true;
         self.spec.fragment = false;
         self.spec.own_stream = true;
-        let mut distrust = self.core.pool.distrust();
+        let mut distrust = self.client.core.pool.distrust();
         let watch = self.add(self.spec_in_namespace()?)?;
         tokio::select! {
             biased;
@@ -207,23 +198,23 @@ impl WatchBuilder {
     }
 
     fn spec_in_namespace(&self) -> Result<Spec> {
-        Ok(Spec { range: self.namespace.range(&self.spec.range)?, ..self.spec })
+        Ok(Spec { range: self.client.namespace.range(&self.spec.range)?, ..self.spec })
     }
 
     /// Hands the watcher to the hub.
     fn add(&self, spec: Spec) -> Result<Watch> {
         let buffer = Buffer::new(self.buffer_bytes, self.optional_items);
         Ok(Watch::start(
-            self.hub.get()?,
+            self.client.hub.get()?,
             Watcher::new(spec, buffer),
             self.spec.range.clone(),
-            self.namespace.prefix_len(),
+            self.client.namespace.prefix_len(),
         ))
     }
 
     fn unconfirmed(&self) -> Error {
         let silence = || Error::with(ErrorKind::Unavailable, "no server has confirmed the watch");
-        self.core.why_unavailable().unwrap_or_else(silence)
+        self.client.core.why_unavailable().unwrap_or_else(silence)
     }
 
     async fn start(self) -> Result<Watch> {
@@ -231,10 +222,10 @@ impl WatchBuilder {
         let spec = self.spec_in_namespace()?;
         // Not for a watch without a timeout: it would delay others for as long as no server is available.
         let _turn = match self.ready_timeout {
-            Some(timeout) => Some(self.core.turn(Purpose::Watch, Some(timeout)).await?),
+            Some(timeout) => Some(self.client.core.turn(Purpose::Watch, Some(timeout)).await?),
             None => None,
         };
-        let mut distrust = self.core.pool.distrust();
+        let mut distrust = self.client.core.pool.distrust();
         let watch = self.add(spec)?;
         let Some(timeout) = self.ready_timeout else {
             watch.created().await?;

@@ -83,7 +83,7 @@ impl GroupDriver {
     /// Reports the counters, and the end of an interruption.
     pub(super) fn report_changes(&mut self, core: &Core) {
         let now = self.group.counters;
-        let reported = std::mem::replace(&mut self.reported, self.group.counters);
+        let reported = std::mem::replace(&mut self.reported, now);
         let counted = [
             (Counter::Resumes, now.resumes - reported.resumes),
             (Counter::StaleEvents, now.stale_events - reported.stale_events),
@@ -94,7 +94,9 @@ impl GroupDriver {
             (Counter::UntrustedNotes, now.untrusted_notifications - reported.untrusted_notifications),
             (Counter::SilentStreams, now.silent_streams - reported.silent_streams),
         ];
-        counted.into_iter().filter(|(_, by)| *by > 0).for_each(|(counter, by)| core.observer.count(counter, by));
+        for (counter, by) in counted {
+            core.observer.count(counter, by);
+        }
         if now.breaks > reported.breaks {
             let reason = Error::with(ErrorKind::Unavailable, "the stream was abandoned");
             self.report_interruption(core, &reason, self.group.last_heard);

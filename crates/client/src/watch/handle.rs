@@ -150,7 +150,7 @@ impl Stream for Watch {
             self.hub.send(Command::Drained(self.id));
         }
         self.ended = !matches!(taken.item, Some(Ok(_)));
-        Poll::Ready(taken.item.map(|item| item.map(|item| item.without(self.prefix_len))))
+        Poll::Ready(taken.item).map_ok(|item| item.without(self.prefix_len))
     }
 }
 
@@ -188,10 +188,9 @@ impl Stream for WatchEvents {
             if let Some(event) = self.batch.next() {
                 return Poll::Ready(Some(Ok(event)));
             }
-            match ready!(self.watch.poll_next_unpin(cx)) {
-                Some(Ok(WatchItem::Events(batch))) => self.batch = batch.into_iter(),
-                Some(Ok(_)) => {}
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+            match ready!(self.watch.poll_next_unpin(cx)?) {
+                Some(WatchItem::Events(batch)) => self.batch = batch.into_iter(),
+                Some(_) => {}
                 None => return Poll::Ready(None),
             }
         }

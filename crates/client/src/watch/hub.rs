@@ -83,7 +83,7 @@ struct Hub {
     newest_token: u64,
     tasks: JoinSet<()>,
     /// Notifies the hub when different endpoints become usable.
-    endpoints: tokio::sync::watch::Receiver<u64>,
+    endpoints: tokio::sync::watch::Receiver<()>,
 }
 
 impl HubHandle {
@@ -125,7 +125,7 @@ impl HubHandle {
         let id = self.ids.fetch_add(1, Ordering::Relaxed);
         let buffer = watcher.buffer.clone();
         if self.commands.send(Command::Add(id, Box::new(watcher))).is_err() {
-            buffer.end(Some(Error::new(ErrorKind::Closed)));
+            buffer.end(Some(Error::closed()));
         }
         id
     }
@@ -251,11 +251,9 @@ impl Hub {
 
     /// Assigns a watcher to a group again, now that a new token was fetched for it.
     fn rejoin(&mut self, fetched: std::result::Result<(task::Id, Result<u64>), JoinError>) {
-        let (task, token) = match fetched {
-            Ok((task, token)) => (task, token),
-            // The task has panicked, or the runtime is shutting down.
-            Err(error) => (error.id(), Err(Error::with(ErrorKind::Closed, error.to_string()))),
-        };
+        // Joining fails if the task has panicked, or the runtime is shutting down.
+        let (task, token) =
+            fetched.unwrap_or_else(|error| (error.id(), Err(Error::with(ErrorKind::Closed, error.to_string()))));
         let Some((id, watcher)) = self.awaiting_token.remove(&task) else {
             bug!("no watcher waits for the token of task {task}");
             return;
@@ -415,7 +413,7 @@ impl Hub {
         let task = self.tasks.spawn(async move {
             let report = |report| reporter.send((id, epoch, report));
             if let Err(fault) = stream::run(&core, avoid, refused, queue, &tracked, backpressure, report).await {
-                reporter.send((id, epoch, Report::Broke(fault))).await.ok();
+                report(Report::Broke(fault)).await.ok();
             }
         });
         driver.stream = Some(StreamTask { requests, task, activity, connection: None });
@@ -476,9 +474,9 @@ impl Hub {
                     }
                 }
                 if !buffer.is_wanted() {
-                    return Err(Error::new(ErrorKind::Closed));
+                    return Err(Error::closed());
                 }
-                tokio::time::sleep(core.pause(&mut pauses)).await;
+                core.back_off(&mut pauses).await;
             }
         });
         self.awaiting_token.insert(task.id(), (id, watcher));
@@ -488,7 +486,7 @@ impl Hub {
 impl Drop for Hub {
     fn drop(&mut self) {
         *self.counts.lock() = Default::default();
-        let closed = Error::new(ErrorKind::Closed);
+        let closed = Error::closed();
         for driver in self.groups.values_mut() {
             driver.group.end_all(&closed);
         }

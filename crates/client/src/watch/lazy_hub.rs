@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::transport::Core;
 use crate::watch::hub::{Command, Counts, HubHandle};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 /// The hub of a client and its clones, started on demand.
 pub(crate) struct LazyHub {
     core: Arc<Core>,
     state: Mutex<HubState>,
-    counts: Arc<Mutex<Counts>>,
+    pub(crate) counts: Arc<Mutex<Counts>>,
 }
 
 enum HubState {
@@ -31,7 +31,7 @@ impl LazyHub {
         let mut state = self.state.lock();
         match &*state {
             HubState::Running(hub) if hub.is_running() => Ok(hub.clone()),
-            HubState::Closed => Err(Error::new(ErrorKind::Closed)),
+            HubState::Closed => Err(Error::closed()),
             HubState::NotStarted | HubState::Running(_) => {
                 let hub = HubHandle::start(self.core.clone(), self.counts.clone());
                 *state = HubState::Running(hub.clone());
@@ -45,10 +45,5 @@ impl LazyHub {
         if let HubState::Running(hub) = std::mem::replace(&mut *self.state.lock(), HubState::Closed) {
             hub.send(Command::Close);
         }
-    }
-
-    /// Returns the current numbers of streams and watches.
-    pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock()
     }
 }

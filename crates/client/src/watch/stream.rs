@@ -44,7 +44,7 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     let token = core.auth.token(refused).await?;
     let connection = core.pool.connection(Purpose::Watch, avoid).await;
     let called = connection.clone();
-    let fault = |status| called.fault(&status);
+    let fault = |status| called.state.fault(&status);
     let mut request = Request::new(UnboundedReceiverStream::new(requests));
     token.sign(&mut request);
     require_leader(&mut request);

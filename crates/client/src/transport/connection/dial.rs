@@ -10,18 +10,16 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 
-use crate::endpoint::{Endpoint, InvalidEndpoint, Scheme};
-use crate::fault;
+use crate::endpoint::{InvalidEndpoint, Scheme};
 use crate::fault::Fault;
 use crate::reason::Reason;
-use crate::transport::connection::io::{ChannelState, DialHistory, Io, MonitoredIo};
-use crate::transport::connection::keepalive::KeepAlive;
+use crate::transport::connection::io::{Io, MonitoredIo};
 use crate::transport::connection::preface::Unusable;
-use crate::transport::connection::resolver;
 #[cfg(feature = "tls")]
 use crate::transport::connection::tls::Connector;
-use crate::transport::observe::Observer;
-use crate::transport::panics::caught;
+use crate::transport::connection::{ChannelState, DialHistory, resolver};
+use crate::transport::{KeepAlive, Observer, caught};
+use crate::{Endpoint, fault};
 
 /// Takes the endpoint, the number of earlier attempts for the same purpose, and the timeout.
 type Connect = dyn Fn(Endpoint, usize, Duration) -> BoxFuture<'static, io::Result<Box<dyn Io>>> + Send + Sync;
@@ -87,11 +85,9 @@ pub(crate) fn user_agent(program: &str) -> Result<HeaderValue, Fault> {
 }
 
 /// Flow-control window of a stream: the server may send this much before the stream is read.
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
 /// Flow-control window of a connection. A stream that isn't read keeps its own window, which must not block the others.
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 
 const TIMED_OUT: &str = "connection timed out";
@@ -118,7 +114,7 @@ impl DialOptions {
 
     /// Checks that the scheme of an endpoint matches the TLS settings.
     pub(crate) fn admit(&self, endpoint: &Endpoint) -> Result<(), InvalidEndpoint> {
-        match (endpoint.scheme(), self.has_tls()) {
+        match (endpoint.scheme, self.has_tls()) {
             (Scheme::Https, false) if cfg!(feature = "tls") => {
                 Err(endpoint.invalid("https:// requires TLS settings: call `ClientBuilder::tls`"))
             }
@@ -138,7 +134,7 @@ impl DialOptions {
     /// Opens an HTTP/2 connection, and waits until the server has sent its first frame.
     pub(crate) async fn open(&self, endpoint: &Endpoint, history: &Arc<DialHistory>) -> Result<Dialed, Fault> {
         let unreachable = |reason: Reason| Fault::Unreachable { endpoint: endpoint.to_string(), reason };
-        let mut transport = Channel::builder(endpoint.uri().clone())
+        let mut transport = Channel::builder(endpoint.uri.clone())
             .keep_alive_while_idle(false)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);

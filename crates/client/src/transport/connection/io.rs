@@ -1,25 +1,24 @@
 //! The byte stream below HTTP/2, and what it reveals about the server: whether it speaks HTTP/2, wants fewer pings, or
 //! refuses the client's certificate.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
-use std::{fmt, io};
 
 use parking_lot::Mutex;
+use stentor_proto::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::endpoint::Endpoint;
+use crate::Endpoint;
 use crate::fault::Fault;
 use crate::reason::Reason;
-use crate::transport::activity::Activity;
-use crate::transport::connection::dial::DialOptions;
 use crate::transport::connection::keepalive::FrameScanner;
 use crate::transport::connection::preface::{ServerPreface, Unusable};
-use crate::transport::observe::{ClientEvent, Counter};
+use crate::transport::{Activity, ClientEvent, Counter, DialOptions};
 
 /// A byte stream of any kind.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -250,8 +249,4 @@ fn copied(error: &io::Error) -> Reason {
     Reason::of(error.raw_os_error().map_or_else(similar, io::Error::from_raw_os_error))
 }
 
-impl fmt::Debug for ChannelState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.status.borrow().fmt(f)
-    }
-}
+debug_fields!(ChannelState { endpoint });

@@ -21,14 +21,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
+use tonic::Request;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
 
-use crate::endpoint::Endpoint;
+use crate::Endpoint;
 use crate::fault::Fault;
-use crate::transport::grpc;
-use crate::transport::methods::Unary;
 use crate::transport::token::Token;
+use crate::transport::{Unary, grpc};
 
 #[cfg(feature = "raw")]
 pub use dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
@@ -42,7 +41,6 @@ pub use tls::Tls;
 
 /// Purpose of a connection. Each purpose has its own, so that a large list doesn't delay events or lease renewals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
 pub enum Purpose {
     /// Small calls.
     Call,
@@ -61,7 +59,7 @@ pub enum Purpose {
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
-    pub(super) state: Arc<ChannelState>,
+    pub(crate) state: Arc<ChannelState>,
     pub(crate) endpoint: Endpoint,
     pub(crate) index: usize,
     pub(super) purpose: Purpose,
@@ -81,12 +79,7 @@ impl Connection {
             token.sign(&mut head);
         }
         let answer = grpc::unary((&self.channel).into(), head, Arc::new(request));
-        answer.await.map_err(|status| self.fault(&status))
-    }
-
-    /// Classifies the status of a call on this connection.
-    pub(crate) fn fault(&self, status: &Status) -> Fault {
-        self.state.fault(status)
+        answer.await.map_err(|status| self.state.fault(&status))
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -96,12 +89,6 @@ impl Connection {
     /// Returns when the server last gave a sign of life on this connection.
     pub(crate) fn last_received(&self) -> Option<Instant> {
         self.state.received.last()
-    }
-
-    /// Returns the server's limit for concurrent streams, if it has one.
-    #[cfg(feature = "raw")]
-    pub(crate) fn max_streams(&self) -> Option<u32> {
-        self.state.max_streams()
     }
 
     /// Returns whether the connection is open. A closed one would reconnect within the next call, which costs time and

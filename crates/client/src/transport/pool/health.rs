@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::Backoff;
 use crate::fault::EndpointProblem;
-use crate::transport::backoff::{Backoff, Pauses};
-use crate::transport::random::Random;
+use crate::transport::{Pauses, Random};
 
 #[derive(Debug)]
 struct EndpointHealth {

@@ -29,21 +29,18 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use crate::endpoint::{Endpoint, InvalidEndpoint};
-use crate::error::{Error, ErrorKind};
+use crate::endpoint::InvalidEndpoint;
 use crate::fault::{EndpointProblem, Fault, Reaction};
-use crate::transport::backoff::Backoff;
-use crate::transport::connection::{Connection, DialOptions, Dialed, Purpose};
-use crate::transport::observe::{ClientEvent, Observer};
+use crate::transport::connection::Dialed;
 use crate::transport::pool::endpoints::{Endpoints, PooledEndpoint};
 use crate::transport::pool::health::{Failed, Health};
 use crate::transport::pool::identity::{Identity, Origin};
 use crate::transport::pool::survey::{Survey, summary};
 use crate::transport::race::{HEAD_START, first_of, staggered};
-use crate::transport::random::Random;
 use crate::transport::runtime::Owner;
-use crate::transport::spans;
 use crate::transport::token::Token;
+use crate::transport::{ClientEvent, Connection, DialOptions, Observer, Purpose, Random, spans};
+use crate::{Backoff, Endpoint, Error, ErrorKind};
 
 /// The endpoints of a client and its connections to them. Clones share them.
 #[derive(Clone)]
@@ -68,10 +65,10 @@ struct PoolState {
     identity: Mutex<Identity>,
     is_behind_proxy: AtomicBool,
     health: Mutex<Health>,
-    /// Incremented when an endpoint recovers or the endpoints change.
-    recoveries: watch::Sender<u64>,
-    /// Incremented when a failure shows that every endpoint fails because of TLS.
-    distrust: watch::Sender<u64>,
+    /// Notified when an endpoint recovers or the endpoints change.
+    recoveries: watch::Sender<()>,
+    /// Notified when a failure shows that every endpoint fails because of TLS.
+    distrust: watch::Sender<()>,
     /// Tasks that probe failed endpoints, at most one for each, and those of a survey. They end with the pool.
     probers: Mutex<JoinSet<()>>,
     survey: Mutex<Survey>,
@@ -107,8 +104,8 @@ impl Pool {
             identity: Mutex::default(),
             is_behind_proxy: AtomicBool::new(false),
             health: Mutex::new(health),
-            recoveries: watch::Sender::new(0),
-            distrust: watch::Sender::new(0),
+            recoveries: watch::Sender::default(),
+            distrust: watch::Sender::default(),
             probers: Mutex::default(),
             survey: Mutex::default(),
             token,
@@ -131,7 +128,7 @@ impl Pool {
 
     /// Returns how long to wait for a member that may be merely busy, after `patience` was not enough.
     pub(crate) fn more_patience(&self, patience: Duration) -> Duration {
-        (patience * 2).min(self.0.options.try_timeout * 4)
+        (patience * 2).min(self.try_timeout() * 4)
     }
 
     pub(crate) fn owner(&self) -> &Owner {
@@ -163,7 +160,7 @@ impl Pool {
     /// used for new calls.
     pub(crate) fn replace_endpoints(&self, endpoints: Vec<Endpoint>) {
         self.0.members.lock().set(endpoints, &mut self.health());
-        self.0.recoveries.send_modify(|count| *count += 1);
+        self.0.recoveries.send_replace(());
     }
 
     /// Returns whether an endpoint is still one of the client's.
@@ -177,13 +174,13 @@ impl Pool {
     }
 
     /// Returns a receiver that is notified when other endpoints become usable.
-    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.0.recoveries.subscribe()
     }
 
     /// Returns a receiver that is notified when a further failure shows that every endpoint fails because of TLS. Only an
     /// operator can change that, so callers should not wait for it.
-    pub(crate) fn distrust(&self) -> watch::Receiver<u64> {
+    pub(crate) fn distrust(&self) -> watch::Receiver<()> {
         self.0.distrust.subscribe()
     }
 
@@ -213,7 +210,7 @@ impl Pool {
     pub(crate) async fn answers(&self) {
         loop {
             let connection = self.connection(Purpose::Call, None).await;
-            match self.status(&connection, self.0.options.try_timeout).await {
+            match self.status(&connection, self.try_timeout()).await {
                 Ok(_) => return self.succeeded(&connection),
                 Err(problem) => self.failed(&connection, problem),
             }
@@ -300,7 +297,7 @@ impl Pool {
     /// Returns the reason why no endpoint is usable, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
         let endpoints = self.endpoints();
-        let health = self.0.health.lock();
+        let health = self.health();
         let distrust = health.problems().all(|problem| matches!(problem, EndpointProblem::Untrusted(_)));
         let kind = if distrust { ErrorKind::Tls } else { ErrorKind::Unavailable };
         let problem = |(index, endpoint)| Some((endpoint, health.problem(index)?.0.reason().clone()));
@@ -404,7 +401,7 @@ impl PoolState {
         let mut health = self.health.lock();
         let failed = health.failed(index, problem, Instant::now());
         if health.is_untrusted() {
-            self.distrust.send_modify(|count| *count += 1);
+            self.distrust.send_replace(());
         }
         failed
     }
@@ -415,7 +412,7 @@ impl PoolState {
             let endpoint = member.endpoint.clone();
             tracing::info!(%endpoint, "endpoint recovered");
             self.options.observer.emit(|| ClientEvent::EndpointUp { endpoint });
-            self.recoveries.send_modify(|count| *count += 1);
+            self.recoveries.send_replace(());
         }
     }
 
@@ -429,7 +426,7 @@ impl PoolState {
             let original = members.original.clone();
             if members.add(original, &mut health) {
                 drop((health, members));
-                self.recoveries.send_modify(|count| *count += 1);
+                self.recoveries.send_replace(());
             }
         }
     }

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::endpoint::Endpoint;
+use crate::Endpoint;
 use crate::fault::EndpointProblem;
 use crate::reason::Reason;
-use crate::transport::connection::{Connection, Purpose};
-use crate::transport::pool::Pool;
 use crate::transport::pool::probe::check_fitness;
+use crate::transport::{Connection, Pool, Purpose};
 
 /// Minimum time between two surveys, however many calls are waiting.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -150,7 +150,7 @@ impl<T> Stm<'_, T> {
     async fn run(self) -> Result<Committed<T>> {
         let Stm { client, body, isolation, prefetch, attempts } = self;
         let mut body = body.into_inner();
-        let mut pauses = client.core().backoff.start();
+        let mut pauses = client.core.backoff.start();
         let mut sets = Sets::new(isolation);
         for attempt in 1..=attempts {
             let transaction = Transaction::new(&client, sets);
@@ -172,7 +172,7 @@ impl<T> Stm<'_, T> {
                 None => Sets::new(isolation),
             };
             if attempt < attempts {
-                tokio::time::sleep(client.core().pause(&mut pauses)).await;
+                client.core.back_off(&mut pauses).await;
             }
         }
         Err(Error::new(ErrorKind::Conflict).after(attempts))

@@ -106,17 +106,16 @@ pub(super) fn refusal(response: &WatchResponse) -> Refusal {
         return Refusal::Final(Error::compacted(revision(response.compact_revision)));
     }
     let text = without_code(&response.cancel_reason);
+    let error = |kind| Error::from_server(kind, text);
     match EtcdError::from_text(text) {
         // etcd 3.4 and 3.5 also send this for an expired token.
-        Some(EtcdError::PermissionDenied) => Refusal::Token(Error::from_server(ErrorKind::PermissionDenied, text)),
-        Some(EtcdError::InvalidAuthToken | EtcdError::UserEmpty) => {
-            Refusal::Token(Error::from_server(ErrorKind::Unauthenticated, text))
-        }
-        Some(EtcdError::AuthOldRevision) => Refusal::Outdated(Error::from_server(ErrorKind::Unauthenticated, text)),
-        Some(EtcdError::Compacted) => Refusal::Final(Error::from_server(ErrorKind::Compacted, text)),
-        _ if text == EMPTY_RANGE => Refusal::Final(Error::from_server(ErrorKind::InvalidArgument, text)),
+        Some(EtcdError::PermissionDenied) => Refusal::Token(error(ErrorKind::PermissionDenied)),
+        Some(EtcdError::InvalidAuthToken | EtcdError::UserEmpty) => Refusal::Token(error(ErrorKind::Unauthenticated)),
+        Some(EtcdError::AuthOldRevision) => Refusal::Outdated(error(ErrorKind::Unauthenticated)),
+        Some(EtcdError::Compacted) => Refusal::Final(error(ErrorKind::Compacted)),
+        _ if text == EMPTY_RANGE => Refusal::Final(error(ErrorKind::InvalidArgument)),
         _ if text.is_empty() => Refusal::Final(Error::with(ErrorKind::Cancelled, "no reason given")),
-        _ => Refusal::Final(Error::from_server(ErrorKind::Cancelled, text)),
+        _ => Refusal::Final(error(ErrorKind::Cancelled)),
     }
 }
 
