@@ -168,7 +168,7 @@ impl TestListener {
     /// Passes every call to a handler.
     pub(crate) fn of_handler(handler: axum::routing::MethodRouter) -> TestListener {
         let config = Config::from_flags(&[]).unwrap();
-        let app = App::grpc_only(axum::Router::new().route("/{*call}", handler).into());
+        let app = App::new(axum::Router::new().route("/{*call}", handler).into(), axum::Router::new());
         TestListener::open(&config, &Metrics::new(config.metrics), app)
     }
 

@@ -12,7 +12,6 @@
 //!
 //! The budget counts whole blocks, so a connection with a few small calls is never refused, and never takes the lock.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -21,14 +20,14 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
+use stentor_proto::debug_fields;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::call::status::TOO_MANY_REQUESTS;
-use crate::client::ClientId;
-use crate::fair::{Ledger, MemoryPool};
+use crate::{ClientId, Ledger, MemoryPool};
 
 /// Unit in which the budget counts the memory of a connection, rounding down.
 pub(crate) const BLOCK_BYTES: usize = 64 << 10;
@@ -254,11 +253,7 @@ impl Default for MemoryAccount {
     }
 }
 
-impl fmt::Debug for MemoryAccount {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("MemoryAccount").field(&self.0.client).finish()
-    }
-}
+debug_fields!(MemoryAccount { client: 0.client });
 
 /// Bytes that count towards the memory budget until the charge is dropped.
 #[derive(Debug)]

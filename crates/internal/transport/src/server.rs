@@ -8,15 +8,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::budget::Budget;
-use crate::call::service::{App, CertificateName, Client};
-use crate::client::{ClientId, WorkAccount};
-use crate::connection;
+use crate::call::service::Client;
 use crate::connection::busy::BusyQueue;
-use crate::listener::{Accepted, Listener};
 use crate::metrics::GaugeGuard;
-use crate::metrics::Metrics;
-use crate::settings::Settings;
 use crate::state::ConnectionState;
+use crate::{Accepted, App, CertificateName, ClientId, Listener, Metrics, Settings, WorkAccount, connection};
 
 /// Pause after a failed accept. If no file descriptors are left, the next attempt would fail immediately as well.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

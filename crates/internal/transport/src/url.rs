@@ -86,9 +86,7 @@ impl Url {
     /// Returns the reason why the URL is invalid.
     pub fn parse(text: &str) -> Result<Url, UrlError> {
         let text = text.trim();
-        let Some((scheme, rest)) = text.split_once("://") else {
-            return Err(UrlError::NoScheme);
-        };
+        let (scheme, rest) = text.split_once("://").ok_or(UrlError::NoScheme)?;
         let secure = match scheme {
             "http" => false,
             "https" => true,
@@ -99,9 +97,7 @@ impl Url {
         if authority.contains(['/', '?', '#']) {
             return Err(UrlError::HasPath);
         }
-        let Some((host, port)) = authority.rsplit_once(':') else {
-            return Err(UrlError::NoPort);
-        };
+        let (host, port) = authority.rsplit_once(':').ok_or(UrlError::NoPort)?;
         let port = port.parse().map_err(|_| UrlError::InvalidPort(port.to_owned()))?;
         let host = match host.strip_prefix('[') {
             Some(v6) => v6.strip_suffix(']').ok_or(UrlError::UnclosedBracket)?,
@@ -137,9 +133,7 @@ impl Url {
     /// Returns the reason why the URL is invalid. Host names other than `localhost` are refused.
     pub fn parse_listen(text: &str) -> Result<Url, UrlError> {
         let url = Url::parse(text)?;
-        if url.listen_address().is_none() {
-            return Err(UrlError::ListenHost);
-        }
+        url.listen_address().ok_or(UrlError::ListenHost)?;
         Ok(url)
     }
 }

@@ -57,8 +57,7 @@ pub fn split_first(bytes: &mut Bytes) -> Option<Bytes> {
 /// Returns a framed message without its prefix.
 #[inline]
 pub fn unframe(mut framed: Bytes) -> Bytes {
-    let prefix_length = PREFIX_BYTES.min(framed.len());
-    framed.advance(prefix_length);
+    framed.advance(PREFIX_BYTES.min(framed.len()));
     framed
 }
 

@@ -218,10 +218,7 @@ impl ValueWriter<'_> {
     /// Parses a number in a string. Integers may have an exponent or a fraction of zero.
     fn parse<E: Error>(self, text: &str) -> Result<bool, E> {
         let quoted = format_args!("{text:?}");
-        if let Ok(value) = text.parse() {
-            return self.integer(value, quoted);
-        }
-        match text.parse().ok().and_then(whole) {
+        match text.parse().ok().or_else(|| whole(text.parse().ok()?)) {
             Some(value) => self.integer(value, quoted),
             None => Err(self.invalid(quoted)),
         }

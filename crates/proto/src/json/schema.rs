@@ -30,7 +30,7 @@ pub struct MessageId(usize);
 
 /// Identifies an enum of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct EnumId(usize);
+pub(super) struct EnumId(usize);
 
 /// The messages of a gRPC method.
 #[derive(Clone, Copy, Debug)]
@@ -46,27 +46,27 @@ pub struct Method {
 }
 
 #[derive(Debug)]
-pub(crate) struct Message {
-    pub(crate) name: String,
-    pub(crate) fields: Vec<Field>,
+pub(super) struct Message {
+    pub(super) name: String,
+    pub(super) fields: Vec<Field>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Field {
-    pub(crate) number: u32,
+pub(super) struct Field {
+    pub(super) number: u32,
     /// Name in `proto/`, which JSON output uses.
-    pub(crate) name: String,
+    pub(super) name: String,
     /// Name in lowerCamelCase, which JSON input may use as well.
-    pub(crate) json_name: String,
-    pub(crate) kind: Kind,
-    pub(crate) is_repeated: bool,
+    pub(super) json_name: String,
+    pub(super) kind: Kind,
+    pub(super) is_repeated: bool,
     /// Index of the oneof that contains the field.
-    pub(crate) oneof: Option<u32>,
+    pub(super) oneof: Option<u32>,
 }
 
 /// Type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(super) enum Kind {
     Bool,
     Int32,
     Int64,
@@ -81,7 +81,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// Returns whether the binary format stores values of this type as a varint.
-    pub(crate) fn is_varint(self) -> bool {
+    pub(super) fn is_varint(self) -> bool {
         !matches!(self, Kind::Fixed64 | Kind::String | Kind::Bytes | Kind::Message(_))
     }
 }
@@ -131,28 +131,28 @@ impl MessageId {
         SCHEMA.messages.iter().position(|message| message.name == name).map(MessageId)
     }
 
-    pub(crate) fn get(self) -> &'static Message {
+    pub(super) fn get(self) -> &'static Message {
         &SCHEMA.messages[self.0]
     }
 }
 
 impl Message {
     /// Returns the field with this name in either spelling, and its index.
-    pub(crate) fn field_named(&self, name: &str) -> Option<(usize, &Field)> {
+    pub(super) fn field_named(&self, name: &str) -> Option<(usize, &Field)> {
         self.fields.iter().enumerate().find(|(_, field)| field.name == name || field.json_name == name)
     }
 
-    pub(crate) fn field_numbered(&self, number: u32) -> Option<&Field> {
+    pub(super) fn field_numbered(&self, number: u32) -> Option<&Field> {
         self.fields.iter().find(|field| field.number == number)
     }
 }
 
 impl EnumId {
-    pub(crate) fn number(&self, name: &str) -> Option<i32> {
+    pub(super) fn number(&self, name: &str) -> Option<i32> {
         SCHEMA.enums[self.0].iter().find(|(known, _)| known == name).map(|(_, number)| *number)
     }
 
-    pub(crate) fn name(&self, number: i32) -> Option<&str> {
+    pub(super) fn name(&self, number: i32) -> Option<&str> {
         SCHEMA.enums[self.0].iter().find(|(_, known)| *known == number).map(|(name, _)| name.as_str())
     }
 }

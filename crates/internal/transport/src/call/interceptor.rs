@@ -1,10 +1,10 @@
 //! Lets the caller refuse gRPC calls, add information to them, and end response streams.
 
-use std::fmt;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap};
+use stentor_proto::debug_fields;
 use tonic::{Code, Status};
 
 use crate::metrics::MethodKind;
@@ -93,8 +93,4 @@ impl Interceptor {
     }
 }
 
-impl fmt::Debug for Interceptor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Interceptor").finish_non_exhaustive()
-    }
-}
+debug_fields!(Interceptor {});

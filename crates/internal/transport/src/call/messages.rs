@@ -115,8 +115,8 @@ impl Messages {
             && length - PREFIX_BYTES <= self.limit
             && (count == 0 || end + length <= BATCH_BYTES)
         {
-            end = end + length;
-            count = count + 1;
+            end += length;
+            count += 1;
         }
         (count > 0).then(|| Complete { bytes: self.rest.split_to(end), count })
     }

@@ -11,11 +11,11 @@ use futures::future::BoxFuture;
 use http_body::{Body, Frame};
 use tonic::Status;
 
-use crate::budget::{BLOCK_BYTES, Charge, Purpose};
+use crate::budget::{BLOCK_BYTES, Purpose};
 use crate::call::intake::Intake;
 use crate::call::messages::{Complete, Messages};
-use crate::call::status::interrupted;
 use crate::metrics::Traffic;
+use crate::{Charge, interrupted};
 
 /// Maximum time to receive a message that has no reservation.
 const MESSAGE_TIME: Duration = Duration::from_secs(60);

@@ -13,14 +13,13 @@ use tokio::time::Sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::Code;
 
-use crate::budget::Charge;
 use crate::call::intake::CALL_BYTES;
-use crate::call::interceptor::Interruption;
 use crate::call::status;
 use crate::call::unsent::charged;
 use crate::metrics::Call;
 use crate::state::OpenStream;
 use crate::wire::frames::MessageScanner;
+use crate::{Charge, Interruption};
 
 /// Memory that is charged for a frame of a stream, apart from its data.
 const FRAME_BYTES: usize = 512;
@@ -123,11 +122,10 @@ impl ResponseBody {
         request: Option<Charge>,
         open: OpenStream,
     ) -> Self {
-        let messages = MessageScanner::default();
         ResponseBody {
             body: Some(body),
             call,
-            messages,
+            messages: MessageScanner::default(),
             ends,
             pace,
             idle: None,

@@ -19,21 +19,19 @@ use tokio::time::{Instant, sleep};
 use tonic::service::Routes;
 use tower::Service;
 
-use crate::browsers::BrowserRules;
 use crate::budget::Priority;
 use crate::call::ahead::read_ahead;
 use crate::call::intake::Intake;
-use crate::call::interceptor::{CallInfo, Interceptor};
 use crate::call::local::LocalGrpc;
 use crate::call::messages::Messages;
-use crate::call::request::{JSON_FACTOR, RequestBody, read_http};
+use crate::call::request::{RequestBody, read_http};
 use crate::call::response::{EndConditions, Pace, ResponseBody};
 use crate::call::status;
-use crate::client::ClientId;
 use crate::connection::requests::Begun;
-use crate::metrics::{Call, MethodKind};
+use crate::metrics::Call;
 use crate::server::ServerState;
 use crate::state::{ConnectionState, OpenStream};
+use crate::{BrowserRules, CallInfo, ClientId, Interceptor, JSON_FACTOR, MethodKind};
 
 const GRPC: &str = "application/grpc";
 
@@ -56,11 +54,6 @@ impl App {
     /// Creates an app that serves gRPC and HTTP on the same port.
     pub fn new(grpc: Routes, http: Router) -> App {
         App { grpc: grpc_router(grpc), ..App::http_only(http) }
-    }
-
-    /// Creates an app that serves only gRPC.
-    pub fn grpc_only(grpc: Routes) -> App {
-        App::new(grpc, Router::new())
     }
 
     /// Creates an app that serves only HTTP.
@@ -168,7 +161,6 @@ async fn answer_http(client: Arc<Client>, request: Request<Incoming>, open: Open
 pub(crate) async fn answer_grpc<B>(
     client: Arc<Client>,
     request: Request<B>,
-
     open: OpenStream,
     entrance: Entrance,
 ) -> Answer

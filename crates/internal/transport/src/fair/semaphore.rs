@@ -1,12 +1,12 @@
 //! A semaphore with a fair queue.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use parking_lot::Mutex;
+use stentor_proto::debug_fields;
 
 use super::ledger::Ledger;
 use super::queue::{Queue, Ticket};
@@ -94,11 +94,7 @@ impl FairSemaphore {
     }
 }
 
-impl fmt::Debug for FairSemaphore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FairSemaphore").finish_non_exhaustive()
-    }
-}
+debug_fields!(FairSemaphore {});
 
 impl Allocation {
     fn enqueue(&mut self, permits: usize, cost: u64) -> Ticket {

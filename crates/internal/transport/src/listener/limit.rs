@@ -14,18 +14,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use std::{fmt, io, mem};
+use std::{io, mem};
 
 use parking_lot::Mutex;
+use stentor_proto::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::client::ClientId;
-use crate::fair::Ledger;
-use crate::listener::{Accepted, ByteStream, Listener};
-use crate::metrics::{ConnectionGauges, Metrics};
+use crate::metrics::ConnectionGauges;
 use crate::state::ConnectionState;
+use crate::{Accepted, ByteStream, ClientId, Ledger, Listener, Metrics};
 
 /// Time after which a connection that is still in its handshake is the first to be replaced.
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
@@ -136,11 +135,7 @@ impl Slot {
     }
 }
 
-impl fmt::Debug for Slot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Slot").field("id", &self.id).finish_non_exhaustive()
-    }
-}
+debug_fields!(Slot { id });
 
 impl Table {
     /// Returns the connections that make room for a new one from `newcomer`.

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::net::UnixListener;
 
-use crate::listener::{Accepted, Listener, TcpAcceptor};
-use crate::url::Url;
+use crate::{Accepted, Listener, TcpAcceptor, Url};
 
 /// Listening TCP or unix socket.
 #[derive(Debug)]

@@ -8,6 +8,7 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor as Hello, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
+use stentor_proto::debug_fields;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -88,12 +89,8 @@ impl Acceptor {
     }
 }
 
-impl std::fmt::Debug for Acceptor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Hides the fields, since they contain the private key.
-        f.debug_struct("Acceptor").finish_non_exhaustive()
-    }
-}
+// Hides the fields, since they contain the private key.
+debug_fields!(Acceptor {});
 
 fn is_end(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)

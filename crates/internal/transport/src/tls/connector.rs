@@ -7,6 +7,7 @@ use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
+use stentor_proto::debug_fields;
 use stentor_proto::tls::{ServerVerifier, Servers};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
@@ -55,12 +56,8 @@ impl PeerConnector {
     }
 }
 
-impl std::fmt::Debug for PeerConnector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Hides the fields, since they contain the private key.
-        f.debug_struct("PeerConnector").finish_non_exhaustive()
-    }
-}
+// Hides the fields, since they contain the private key.
+debug_fields!(PeerConnector {});
 
 fn client_config(config: &TlsConfig, material: &Material) -> Result<ClientConfig, TlsError> {
     let provider = provider(&config.protocols);

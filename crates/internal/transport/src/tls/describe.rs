@@ -33,20 +33,19 @@ fn describe(error: &Error) -> String {
 
 /// Says why a certificate was refused.
 pub(super) fn certificate(error: &CertificateError) -> String {
+    use CertificateError::*;
     match error {
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => "it is not signed by a trusted CA".into(),
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "it has expired".into(),
-        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "it is not valid yet: check the clocks".into()
-        }
-        CertificateError::Revoked => "it was revoked".into(),
-        CertificateError::NotValidForNameContext { expected, .. } => {
+        UnknownIssuer | BadSignature => "it is not signed by a trusted CA".into(),
+        Expired | ExpiredContext { .. } => "it has expired".into(),
+        NotValidYet | NotValidYetContext { .. } => "it is not valid yet: check the clocks".into(),
+        Revoked => "it was revoked".into(),
+        NotValidForNameContext { expected, .. } => {
             format!("it is not valid for name {}", expected.to_str())
         }
-        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+        InvalidPurpose | InvalidPurposeContext { .. } => {
             "its extended key usage is wrong: clients need clientAuth, servers serverAuth, and members both".into()
         }
-        CertificateError::Other(OtherError(cause)) => match cause.downcast_ref() {
+        Other(OtherError(cause)) => match cause.downcast_ref() {
             Some(webpki::Error::UnsupportedCertVersion) => VERSION_1.into(),
             Some(cause) => words(&cause.to_string()),
             None => cause.to_string(),

@@ -38,7 +38,7 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    pub(super) fn settings(cause: impl std::fmt::Display) -> TlsError {
+    pub(super) fn settings(cause: impl ToString) -> TlsError {
         TlsError::Settings(cause.to_string())
     }
 }

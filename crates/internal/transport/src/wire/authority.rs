@@ -139,7 +139,7 @@ mod huffman {
         let mut place = 0;
         for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| usize::from(byte >> shift & 1))) {
             code = code << 1 | bit;
-            first = first << 1;
+            first <<= 1;
             let codes = *CODES.get(length)?;
             length += 1;
             if code < first + codes {
@@ -149,8 +149,8 @@ mod huffman {
                 first = 0;
                 place = 0;
             } else {
-                first = first + codes;
-                place = place + codes;
+                first += codes;
+                place += codes;
             }
         }
         // The rest is padding.
@@ -199,8 +199,8 @@ pub(crate) mod tests {
             for at in 0..*count {
                 codes.insert(CHARACTERS[place + at], (first + at, length + 1));
             }
-            first = first + count;
-            place = place + count;
+            first += count;
+            place += count;
         }
         for character in text {
             let (code, length) = codes[character];

@@ -37,7 +37,7 @@ pub(crate) struct FrameHeader {
 
 impl FrameHeader {
     fn parse([high, mid, low, kind, flags, ..]: &[u8; HEADER_LEN]) -> FrameHeader {
-        let length = usize::from(*high) << 16 | usize::from(*mid) << 8 | usize::from(*low);
+        let length = u32::from_be_bytes([0, *high, *mid, *low]) as usize;
         FrameHeader { length, kind: *kind, flags: *flags }
     }
 

@@ -9,12 +9,11 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use crate::budget::Charge;
-use crate::listener::ByteStream;
 use crate::state::ConnectionState;
 use crate::wire::frames::{self, FrameScanner, PREFACE};
 use crate::wire::inbound::Inbound;
 use crate::wire::pings::PingRule;
+use crate::{ByteStream, Charge};
 
 /// GOAWAY frame with the error ENHANCE_YOUR_CALM and the text `too_many_pings`, which makes gRPC clients ping less
 /// often. The last stream id is the maximum, so the frame refuses none of the open streams.
