@@ -5,6 +5,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use stentor_proto::grpc::MethodKind;
+use stentor_transport::metrics::Register as _;
 
 /// Maximum number of client versions with their own time series, since clients can send any version.
 const MAX_CLIENT_VERSIONS: usize = 20;
@@ -13,7 +14,7 @@ const MAX_CLIENT_VERSIONS: usize = 20;
 const OTHER: &str = "other";
 
 /// Metric `etcd_server_client_requests_total`: requests by the API version of the client.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ClientMetrics {
     family: Family<[(&'static str, String); 2], Counter>,
     known: RwLock<Vec<Client>>,
@@ -29,13 +30,8 @@ struct Client {
 impl ClientMetrics {
     /// Creates and registers the metric.
     pub fn new(registry: &mut Registry) -> ClientMetrics {
-        let metrics = ClientMetrics::default();
-        registry.register(
-            "etcd_server_client_requests",
-            "Number of requests by API version of the client",
-            metrics.family.clone(),
-        );
-        metrics
+        let family = registry.add("etcd_server_client_requests", "Number of requests by API version of the client");
+        ClientMetrics { family, known: RwLock::default() }
     }
 
     /// Counts a request. `version` is the version that the client has sent.

@@ -16,10 +16,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::{Metric, Registry};
+use prometheus_client::registry::Registry;
 use stentor_proto::peerpb::FollowerProgress;
 use stentor_state::{Alarm, AlarmKind};
-use stentor_transport::metrics::Durations;
+use stentor_transport::metrics::{Durations, Register};
 
 use crate::backpressure::Backlog;
 
@@ -106,24 +106,6 @@ impl Metrics {
         self.followers.set(0, &[FollowerProgress { id: 2, matched: 0, recent: true }]);
         self.requests.answered(RequestKind::Put, true, Duration::ZERO);
         self.requests.applied(RequestKind::Put, true, Duration::ZERO);
-    }
-}
-
-/// Registers metrics as they are created, so that none can be forgotten.
-trait Register {
-    /// Registers a metric, and returns it.
-    fn add_with<M: Metric + Clone>(&mut self, metric: M, name: &str, help: &str) -> M;
-
-    /// Registers a new counter, gauge or family, and returns it.
-    fn add<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
-        self.add_with(M::default(), name, help)
-    }
-}
-
-impl Register for Registry {
-    fn add_with<M: Metric + Clone>(&mut self, metric: M, name: &str, help: &str) -> M {
-        self.register(name, help, metric.clone());
-        metric
     }
 }
 

@@ -3,7 +3,7 @@ use std::sync::atomic::AtomicU64;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_transport::metrics::Scope;
+use stentor_transport::metrics::Register as _;
 
 use crate::lag::Lag;
 
@@ -30,20 +30,24 @@ pub struct RelayMetrics {
 impl RelayMetrics {
     /// Registers the metrics.
     pub fn new(registry: &mut Registry) -> RelayMetrics {
-        let metrics = RelayMetrics::default();
-        let s = &mut Scope::new(registry, "stentor_relay_");
-        s.add(&metrics.connected, "connected", "1 while changes are received from the source");
-        s.add(&metrics.source_revision, "source_revision", "Newest known revision of the source");
-        s.add(&metrics.lag_revisions, "lag_revisions", "Number of known revisions that the copy lacks");
-        s.add(&metrics.lag_seconds, "lag_seconds", "Age of the oldest missing revision, or time without a connection");
-        s.add(&metrics.copied_bytes, "copied_bytes", "Size of the keys and values copied from the source");
-        s.add(&metrics.events, "events", "Number of changes copied from the source");
-        s.add(&metrics.interruptions, "interruptions", "Number of times that the source was lost");
-        s.add(&metrics.lists, "lists", "Number of complete lists read from the source");
-        s.add(&metrics.source_watches, "source_watches", "Number of watchers that needed events from the source");
-        s.add(&metrics.verifications, "verifications", "Number of times that the whole copy has matched the source");
-        s.add(&metrics.inherited_leases, "inherited_leases", "Number of leases that the former source may still renew");
-        metrics
+        RelayMetrics {
+            connected: registry.add("stentor_relay_connected", "1 while changes are received from the source"),
+            source_revision: registry.add("stentor_relay_source_revision", "Newest known revision of the source"),
+            lag_revisions: registry.add("stentor_relay_lag_revisions", "Number of known revisions that the copy lacks"),
+            lag_seconds: registry
+                .add("stentor_relay_lag_seconds", "Age of the oldest missing revision, or time without a connection"),
+            copied_bytes: registry
+                .add("stentor_relay_copied_bytes", "Size of the keys and values copied from the source"),
+            events: registry.add("stentor_relay_events", "Number of changes copied from the source"),
+            interruptions: registry.add("stentor_relay_interruptions", "Number of times that the source was lost"),
+            lists: registry.add("stentor_relay_lists", "Number of complete lists read from the source"),
+            source_watches: registry
+                .add("stentor_relay_source_watches", "Number of watchers that needed events from the source"),
+            verifications: registry
+                .add("stentor_relay_verifications", "Number of times that the whole copy has matched the source"),
+            inherited_leases: registry
+                .add("stentor_relay_inherited_leases", "Number of leases that the former source may still renew"),
+        }
     }
 
     pub(crate) fn set_lag(&self, lag: Lag) {

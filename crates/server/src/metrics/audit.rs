@@ -2,7 +2,7 @@
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
-use stentor_transport::metrics::Scope;
+use stentor_transport::metrics::Register as _;
 
 /// Metrics of the audit log, which stay at zero if there is none. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -17,15 +17,14 @@ pub struct AuditMetrics {
 
 impl AuditMetrics {
     pub(super) fn new(registry: &mut Registry) -> AuditMetrics {
-        let metrics = AuditMetrics::default();
-        let s = &mut Scope::new(registry, "stentor_audit_");
-        s.add(&metrics.records, "records", "Number of records written to the audit log");
-        s.add(
-            &metrics.dropped,
-            "dropped_records",
-            "Number of records lost because the audit log could not be written in time",
-        );
-        s.add(&metrics.write_errors, "write_errors", "Number of failed attempts to write the audit log");
-        metrics
+        AuditMetrics {
+            records: registry.add("stentor_audit_records", "Number of records written to the audit log"),
+            dropped: registry.add(
+                "stentor_audit_dropped_records",
+                "Number of records lost because the audit log could not be written in time",
+            ),
+            write_errors: registry
+                .add("stentor_audit_write_errors", "Number of failed attempts to write the audit log"),
+        }
     }
 }

@@ -17,7 +17,7 @@ use prometheus_client::registry::Registry;
 use stentor_kv_watch::ClientMetrics;
 use stentor_proto::grpc::methods::METHODS;
 use stentor_relay::RelayMetrics;
-use stentor_transport::metrics::Scope;
+use stentor_transport::metrics::Register as _;
 
 pub use audit::AuditMetrics;
 pub use prefixes::PrefixMetrics;
@@ -72,33 +72,20 @@ impl Metrics {
         let mut registry = Registry::default();
         versions(&mut registry);
         registry.register_collector(Box::new(process::ProcessCollector));
-        let node = stentor_node::Metrics::new(&mut registry);
         let methods: Vec<_> = METHODS.iter().map(|method| (method.service, method.name, method.kind)).collect();
-        let transport = stentor_transport::Metrics::new(&mut registry, &methods, level == MetricsLevel::Extensive);
-        let watch = WatchMetrics::new(&mut registry);
-        let clients = Arc::new(ClientMetrics::new(&mut registry));
-        let relay = RelayMetrics::new(&mut registry);
-        let audit = AuditMetrics::new(&mut registry);
-        let prefixes = PrefixMetrics::new(&mut registry);
-        let snapshots = SnapshotMetrics::new(&mut registry);
-        let health_success = Counter::default();
-        let health_failures = Counter::default();
-        let s = &mut Scope::new(&mut registry, "etcd_server_");
-        s.add(&health_success, "health_success", "Number of successful requests to /health");
-        s.add(&health_failures, "health_failures", "Number of failed requests to /health");
-        let transport = Arc::new(transport);
+        let measures_streams = level == MetricsLevel::Extensive;
         Metrics(Arc::new(Handles {
+            node: stentor_node::Metrics::new(&mut registry),
+            transport: Arc::new(stentor_transport::Metrics::new(&mut registry, &methods, measures_streams)),
+            watch: WatchMetrics::new(&mut registry),
+            clients: Arc::new(ClientMetrics::new(&mut registry)),
+            relay: RelayMetrics::new(&mut registry),
+            audit: AuditMetrics::new(&mut registry),
+            prefixes: PrefixMetrics::new(&mut registry),
+            snapshots: SnapshotMetrics::new(&mut registry),
+            health_success: registry.add("etcd_server_health_success", "Number of successful requests to /health"),
+            health_failures: registry.add("etcd_server_health_failures", "Number of failed requests to /health"),
             registry,
-            node,
-            transport,
-            watch,
-            clients,
-            relay,
-            audit,
-            prefixes,
-            snapshots,
-            health_success,
-            health_failures,
         }))
     }
 
@@ -119,9 +106,8 @@ fn versions(registry: &mut Registry) {
         ("etcd_cluster_version", "etcd version of the cluster", "cluster_version", version::CLUSTER_VERSION),
         ("stentor_version", "Version of Stentor", "version", version::STENTOR_VERSION),
     ] {
-        let family = Family::<[(&'static str, &'static str); 1], Gauge>::default();
+        let family: Family<_, Gauge> = registry.add(name, help);
         family.get_or_create(&[(label, text)]).set(1);
-        registry.register(name, help, family);
     }
 }
 

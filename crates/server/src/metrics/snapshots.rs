@@ -3,7 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use stentor_transport::metrics::Scope;
+use stentor_transport::metrics::Register as _;
 
 /// Metrics of scheduled snapshots, which stay at zero if there are none. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -18,19 +18,17 @@ pub struct SnapshotMetrics {
 
 impl SnapshotMetrics {
     pub(super) fn new(registry: &mut Registry) -> SnapshotMetrics {
-        let metrics = SnapshotMetrics::default();
-        let s = &mut Scope::new(registry, "stentor_snapshot_");
-        s.add(
-            &metrics.last_success,
-            "last_success_timestamp_seconds",
-            "Time of this member's newest scheduled snapshot in Unix seconds, or 0 if it has none",
-        );
-        s.add(&metrics.interval, "interval_seconds", "Time between scheduled snapshots, or 0 if none are taken");
-        s.add(
-            &metrics.failures,
-            "failures",
-            "Number of failed attempts to take a scheduled snapshot or to delete old ones",
-        );
-        metrics
+        SnapshotMetrics {
+            last_success: registry.add(
+                "stentor_snapshot_last_success_timestamp_seconds",
+                "Time of this member's newest scheduled snapshot in Unix seconds, or 0 if it has none",
+            ),
+            interval: registry
+                .add("stentor_snapshot_interval_seconds", "Time between scheduled snapshots, or 0 if none are taken"),
+            failures: registry.add(
+                "stentor_snapshot_failures",
+                "Number of failed attempts to take a scheduled snapshot or to delete old ones",
+            ),
+        }
     }
 }

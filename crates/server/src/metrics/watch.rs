@@ -7,19 +7,16 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use stentor_transport::metrics::Scope;
+use stentor_transport::metrics::Register as _;
 use stentor_watch::{Gauges, Hub};
 
 use super::Metrics;
-
-type Label = [(&'static str, &'static str); 1];
 
 /// Buckets of the lag in seconds, from normal delivery to a stalled client.
 const LAG_BUCKETS: [f64; 12] = [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 600.0];
 
 /// Metrics `stentor_watch_`. Fields are named like the metrics, without prefix and `_total`.
 #[derive(Debug)]
-#[allow(missing_docs)]
 pub struct WatchMetrics {
     /// Number of events sent.
     pub events: Counter,
@@ -52,81 +49,67 @@ pub struct WatchMetrics {
 
 impl WatchMetrics {
     pub(super) fn new(registry: &mut Registry) -> WatchMetrics {
-        let watchers = Family::<Label, Gauge>::default();
-        let canceled = Family::<Label, Counter>::default();
-        let changes = Family::<Label, Counter>::default();
-        let way = |name| changes.get_or_create(&[("way", name)]).clone();
-        let state = |name| watchers.get_or_create(&[("state", name)]).clone();
-        let reason = |name| canceled.get_or_create(&[("reason", name)]).clone();
-        let metrics = WatchMetrics {
-            events: Counter::default(),
-            watchers: Gauge::default(),
-            sent_bytes: Counter::default(),
-            canceled_by_client: reason("client"),
-            canceled_by_compaction: reason("compaction"),
-            slow_watchers: Gauge::default(),
-            history_reads: Counter::default(),
-            looked_up: way("lookup"),
-            scanned: way("scan"),
-            streams: Gauge::default(),
-            behind: Gauge::default(),
-            synced: state("synced"),
-            unsynced: state("unsynced"),
-            blocked: state("blocked"),
-            slowest_lag_revisions: Gauge::default(),
-            slowest_lag_seconds: Gauge::default(),
-            held_bytes: Gauge::default(),
-            stream_lag_seconds: Histogram::new(LAG_BUCKETS),
-        };
-        let s = &mut Scope::new(registry, "etcd_debugging_mvcc_");
-        s.add(&metrics.streams, "watch_stream_total", "Number of open watch streams");
-        s.add(&metrics.watchers, "watcher_total", "Number of watchers");
-        s.add(&metrics.behind, "slow_watcher_total", "Number of watchers that have not received all events yet");
-        s.add(&metrics.events, "events", "Number of events sent to watchers");
-        // There is no event queue; every blocked watcher has at least one undelivered event.
-        s.add(
-            &metrics.blocked,
-            "pending_events_total",
-            "Number of watchers with pending events that their client doesn't read",
-        );
-        let s = &mut Scope::new(registry, "stentor_watch_");
-        s.add(&metrics.streams, "streams", "Number of open watch streams");
-        s.add(&watchers, "watchers", "Number of watchers by state: synced, unsynced or blocked");
-        s.add(
-            &metrics.slow_watchers,
-            "slow_watchers",
-            "Number of watchers that have been behind for longer than --slow-watcher-time",
-        );
-        s.add(
-            &metrics.slowest_lag_revisions,
-            "slowest_lag_revisions",
-            "Number of revisions by which the slowest watcher is behind",
-        );
-        s.add(
-            &metrics.slowest_lag_seconds,
-            "slowest_lag_seconds",
-            "Age in seconds of the oldest event that a watcher has not received yet",
-        );
-        s.add(&metrics.held_bytes, "held_bytes", "Bytes of recent events and history cached in memory for watchers");
-        s.add(&metrics.events, "events", "Number of events sent to watchers");
-        s.add(&metrics.sent_bytes, "sent_bytes", "Number of bytes of events sent to watchers");
-        s.add(&canceled, "canceled", "Number of cancelled watchers by reason");
-        s.add(
-            &metrics.history_reads,
-            "history_reads",
-            "Number of reads of history from the store, for events that are no longer in memory",
-        );
-        s.add(
-            &changes,
-            "history_changes",
+        let watchers: Family<_, _> =
+            registry.add("stentor_watch_watchers", "Number of watchers by state: synced, unsynced or blocked");
+        let canceled: Family<_, _> = registry.add("stentor_watch_canceled", "Number of cancelled watchers by reason");
+        let changes: Family<_, _> = registry.add(
+            "stentor_watch_history_changes",
             "Number of changes that watchers have read to catch up, by way: lookup or scan",
         );
-        s.add(
-            &metrics.stream_lag_seconds,
-            "stream_lag_seconds",
-            "Lag of watch streams in seconds, sampled every second for each stream with watchers",
-        );
-        metrics
+        let state = |name| watchers.get_or_create_owned(&[("state", name)]);
+        let reason = |name| canceled.get_or_create_owned(&[("reason", name)]);
+        let way = |name| changes.get_or_create_owned(&[("way", name)]);
+        let events = registry.add("stentor_watch_events", "Number of events sent to watchers");
+        let streams = registry.add("stentor_watch_streams", "Number of open watch streams");
+        WatchMetrics {
+            events: registry.add_with(events, "etcd_debugging_mvcc_events", "Number of events sent to watchers"),
+            streams: registry.add_with(
+                streams,
+                "etcd_debugging_mvcc_watch_stream_total",
+                "Number of open watch streams",
+            ),
+            watchers: registry.add("etcd_debugging_mvcc_watcher_total", "Number of watchers"),
+            behind: registry.add(
+                "etcd_debugging_mvcc_slow_watcher_total",
+                "Number of watchers that have not received all events yet",
+            ),
+            synced: state("synced"),
+            unsynced: state("unsynced"),
+            // There is no event queue; every blocked watcher has at least one undelivered event.
+            blocked: registry.add_with(
+                state("blocked"),
+                "etcd_debugging_mvcc_pending_events_total",
+                "Number of watchers with pending events that their client doesn't read",
+            ),
+            canceled_by_client: reason("client"),
+            canceled_by_compaction: reason("compaction"),
+            looked_up: way("lookup"),
+            scanned: way("scan"),
+            sent_bytes: registry.add("stentor_watch_sent_bytes", "Number of bytes of events sent to watchers"),
+            slow_watchers: registry.add(
+                "stentor_watch_slow_watchers",
+                "Number of watchers that have been behind for longer than --slow-watcher-time",
+            ),
+            history_reads: registry.add(
+                "stentor_watch_history_reads",
+                "Number of reads of history from the store, for events that are no longer in memory",
+            ),
+            slowest_lag_revisions: registry.add(
+                "stentor_watch_slowest_lag_revisions",
+                "Number of revisions by which the slowest watcher is behind",
+            ),
+            slowest_lag_seconds: registry.add(
+                "stentor_watch_slowest_lag_seconds",
+                "Age in seconds of the oldest event that a watcher has not received yet",
+            ),
+            held_bytes: registry
+                .add("stentor_watch_held_bytes", "Bytes of recent events and history cached in memory for watchers"),
+            stream_lag_seconds: registry.add_with(
+                Histogram::new(LAG_BUCKETS),
+                "stentor_watch_stream_lag_seconds",
+                "Lag of watch streams in seconds, sampled every second for each stream with watchers",
+            ),
+        }
     }
 
     /// Records the lag of one stream.

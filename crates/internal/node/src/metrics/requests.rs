@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_transport::metrics::Durations;
 
-use super::from_1_ms;
+use super::{Register as _, from_1_ms};
 
 /// Kind of a request, by the names that etcd gives them.
 #[derive(Clone, Copy, Debug)]
@@ -75,26 +75,26 @@ pub struct RequestMetrics {
 
 impl RequestMetrics {
     pub(super) fn new(registry: &mut Registry) -> RequestMetrics {
-        let answered = ByKind::new(from_1_ms, |kind, success| [("type", kind), ("success", success)]);
-        let applied = ByKind::new(from_100_us, |kind, success| [("version", "v3"), ("op", kind), ("success", success)]);
-        let ranges = Family::<[(&str, &str); 1], Durations, fn() -> Durations>::new_with_constructor(from_100_us);
-        registry.register(
+        let answered = registry.add_with(
+            Family::<_, _>::new_with_constructor(from_1_ms),
             "etcd_server_request_duration_seconds",
             "Latency of requests until the response",
-            answered.family.clone(),
         );
-        registry.register(
+        let applied = registry.add_with(
+            Family::<_, _>::new_with_constructor(from_100_us),
             "etcd_server_apply_duration_seconds",
             "Duration of applying the batch of log entries that contains the request",
-            applied.family.clone(),
         );
-        registry.register(
+        let ranges = registry.add_with(
+            Family::<_, _>::new_with_constructor(from_100_us),
             "etcd_server_range_duration_seconds",
             "Duration of reading a range from the store",
-            ranges.clone(),
         );
-        let ranges = ["false", "true"].map(|success| ranges.get_or_create_owned(&[("success", success)]));
-        RequestMetrics { answered, applied, ranges }
+        RequestMetrics {
+            answered: ByKind::new(answered, |kind, success| [("type", kind), ("success", success)]),
+            applied: ByKind::new(applied, |kind, success| [("version", "v3"), ("op", kind), ("success", success)]),
+            ranges: ["false", "true"].map(|success| ranges.get_or_create_owned(&[("success", success)])),
+        }
     }
 
     /// Records how long a request took until it was answered.
@@ -122,14 +122,14 @@ type Labels<const N: usize> = [(&'static str, &'static str); N];
 /// Durations by kind and success. A time series appears with its first observation, as in etcd.
 #[derive(Debug)]
 struct ByKind<const N: usize> {
-    family: Family<Labels<N>, Durations, fn() -> Durations>,
+    family: Family<Labels<N>, Durations>,
     labels: fn(&'static str, &'static str) -> Labels<N>,
     series: [[OnceLock<Durations>; 2]; KINDS.len()],
 }
 
 impl<const N: usize> ByKind<N> {
-    fn new(durations: fn() -> Durations, labels: fn(&'static str, &'static str) -> Labels<N>) -> ByKind<N> {
-        ByKind { family: Family::new_with_constructor(durations), labels, series: Default::default() }
+    fn new(family: Family<Labels<N>, Durations>, labels: fn(&'static str, &'static str) -> Labels<N>) -> ByKind<N> {
+        ByKind { family, labels, series: Default::default() }
     }
 
     fn observe(&self, kind: RequestKind, is_ok: bool, took: Duration) {

@@ -5,11 +5,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use super::Register as _;
+
 /// Label `from`: clients, members or metrics.
 type From = [(&'static str, &'static str); 1];
 
 /// Connection metrics, labelled by listener.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ConnectionMetrics {
     open: Family<From, Gauge>,
     limit: Family<From, Gauge>,
@@ -28,24 +30,14 @@ pub(crate) struct ConnectionGauges {
 
 impl ConnectionMetrics {
     pub(super) fn new(registry: &mut Registry) -> ConnectionMetrics {
-        let metrics = ConnectionMetrics::default();
-        registry.register(
-            "stentor_connections",
-            "Number of open connections, including those in a TLS handshake",
-            metrics.open.clone(),
-        );
-        registry.register("stentor_connection_limit", "Maximum number of open connections", metrics.limit.clone());
-        registry.register(
-            "stentor_connections_refused",
-            "Number of connections refused because the limit was reached",
-            metrics.refused.clone(),
-        );
-        registry.register(
-            "stentor_connections_replaced",
-            "Number of connections closed to make room for new ones",
-            metrics.replaced.clone(),
-        );
-        metrics
+        ConnectionMetrics {
+            open: registry.add("stentor_connections", "Number of open connections, including those in a TLS handshake"),
+            limit: registry.add("stentor_connection_limit", "Maximum number of open connections"),
+            refused: registry
+                .add("stentor_connections_refused", "Number of connections refused because the limit was reached"),
+            replaced: registry
+                .add("stentor_connections_replaced", "Number of connections closed to make room for new ones"),
+        }
     }
 
     /// Returns the handles for one value of the label.

@@ -12,7 +12,7 @@ use stentor_proto::grpc::methods::SLOW_BY_DESIGN;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::metrics::Durations;
+use super::{Durations, Register as _};
 
 /// Values of the label `grpc_code`, by status code.
 const CODES: [&str; 17] = [
@@ -43,9 +43,6 @@ pub fn code_name(code: Code) -> &'static str {
 /// Upper bounds in seconds: the defaults of Prometheus' Go library.
 const HANDLING_BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-type MethodLabels = [(&'static str, &'static str); 3];
-type CodeLabels = [(&'static str, &'static str); 4];
-
 /// A gRPC method: the service with its package, the name of the method, and its kind.
 pub type Method = (&'static str, &'static str, MethodKind);
 
@@ -53,8 +50,6 @@ pub type Method = (&'static str, &'static str, MethodKind);
 #[derive(Debug)]
 pub(crate) struct GrpcMetrics {
     by_path: HashMap<String, Arc<MethodMetrics>>,
-    pub(super) received_bytes: Counter,
-    pub(super) sent_bytes: Counter,
 }
 
 /// Counters of one method.
@@ -73,13 +68,20 @@ pub(crate) struct MethodMetrics {
 
 impl GrpcMetrics {
     pub(super) fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Self {
-        let received_bytes = Counter::default();
-        let sent_bytes = Counter::default();
-        let started = Family::<MethodLabels, Counter>::default();
-        let received = Family::<MethodLabels, Counter>::default();
-        let sent = Family::<MethodLabels, Counter>::default();
-        let handled = Family::<CodeLabels, Counter>::default();
-        let handling = Family::<MethodLabels, Durations>::new_with_constructor(|| Durations::new(HANDLING_BUCKETS));
+        let received_bytes: Counter =
+            registry.add("etcd_network_client_grpc_received_bytes", "Number of bytes received from gRPC clients");
+        let sent_bytes: Counter =
+            registry.add("etcd_network_client_grpc_sent_bytes", "Number of bytes sent to gRPC clients");
+        let started: Family<_, _> = registry.add("grpc_server_started", "Number of started gRPC calls");
+        let handled: Family<_, _> =
+            registry.add("grpc_server_handled", "Number of completed gRPC calls by status code");
+        let received: Family<_, _> = registry.add("grpc_server_msg_received", "Number of gRPC messages received");
+        let sent: Family<_, _> = registry.add("grpc_server_msg_sent", "Number of gRPC messages sent");
+        let handling = registry.add_with(
+            Family::<_, _>::new_with_constructor(|| Durations::new(HANDLING_BUCKETS)),
+            "grpc_server_handling_seconds",
+            "Duration of gRPC calls, except those that are slow by design, such as Lock and Defragment",
+        );
         // Alerts are based on unary calls. The client decides how long a stream lasts.
         let is_measured = |method, kind| match kind {
             MethodKind::Unary => !SLOW_BY_DESIGN.contains(&method),
@@ -103,16 +105,7 @@ impl GrpcMetrics {
             };
             by_path.insert(format!("/{service}/{method}"), Arc::new(metrics));
         }
-        registry.register("grpc_server_started", "Number of started gRPC calls", started);
-        registry.register("grpc_server_handled", "Number of completed gRPC calls by status code", handled);
-        registry.register("grpc_server_msg_received", "Number of gRPC messages received", received);
-        registry.register("grpc_server_msg_sent", "Number of gRPC messages sent", sent);
-        registry.register(
-            "grpc_server_handling_seconds",
-            "Duration of gRPC calls, except those that are slow by design, such as Lock and Defragment",
-            handling,
-        );
-        GrpcMetrics { by_path, received_bytes, sent_bytes }
+        GrpcMetrics { by_path }
     }
 
     /// Returns the counters of the method at `path`, or `None` if the method is unknown.

@@ -1,23 +1,21 @@
 //! Metrics of connections and calls, under the names that etcd's dashboards and alerts read.
 //!
-//! The higher layers build their own metrics with [`Scope`], [`Durations`] and [`GaugeGuard`].
+//! The higher layers build their own metrics with [`Register`], [`Durations`] and [`GaugeGuard`].
 
 mod connections;
 mod durations;
 mod grpc;
-mod scope;
 
 use std::path::Path;
 
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Metric, Registry};
 
 pub(crate) use connections::ConnectionGauges;
 pub use durations::Durations;
 pub(crate) use grpc::{Call, Traffic};
 pub use grpc::{Method, code_name};
-pub use scope::{GaugeGuard, Scope};
 pub use stentor_proto::grpc::MethodKind;
 
 use crate::budget::BudgetMetrics;
@@ -39,39 +37,15 @@ impl Metrics {
     /// Registers the metrics. Only calls of `methods` are counted, so that clients can't create time series. The
     /// duration of unary calls is measured unless they are slow by design, that of streams only if `measures_streams`.
     pub fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Metrics {
-        let metrics = Metrics {
-            grpc: GrpcMetrics::new(registry, methods, measures_streams),
-            connections: ConnectionMetrics::new(registry),
-            open_connections: Gauge::default(),
-            budget: BudgetMetrics::default(),
-            certificate_expiry: Family::default(),
-        };
-        let s = &mut Scope::new(registry, "etcd_network_");
-        s.add(&metrics.grpc.received_bytes, "client_grpc_received_bytes", "Number of bytes received from gRPC clients");
-        s.add(&metrics.grpc.sent_bytes, "client_grpc_sent_bytes", "Number of bytes sent to gRPC clients");
-        let s = &mut Scope::new(registry, "stentor_");
-        s.add(&metrics.open_connections, "client_connections", "Number of open client connections");
-        s.add(
-            &metrics.budget.response_bytes,
-            "unsent_answer_bytes",
-            "Bytes of memory used by responses and events until the clients read them, limited by --max-buffer-bytes",
-        );
-        s.add(
-            &metrics.budget.request_bytes,
-            "unfinished_request_bytes",
-            "Bytes of memory used by requests until they are answered, limited by --max-buffer-bytes",
-        );
-        s.add(
-            &metrics.budget.closed,
-            "connections_closed_for_memory",
-            "Number of connections that were closed because they held the most of --max-buffer-bytes",
-        );
-        s.add(
-            &metrics.certificate_expiry,
-            "certificate_expiry_timestamp_seconds",
-            "Time at which the first certificate in a file expires, in Unix seconds",
-        );
-        metrics
+        Metrics { grpc: GrpcMetrics::new(registry, methods, measures_streams), connections: ConnectionMetrics::new(registry),
+open_connections: registry.add("stentor_client_connections", "Number of open client connections"),
+budget: BudgetMetrics {
+response_bytes: registry.add("stentor_unsent_answer_bytes", "Bytes of memory used by responses and events until the clients read them, limited by --max-buffer-bytes"),
+request_bytes: registry.add("stentor_unfinished_request_bytes", "Bytes of memory used by requests until they are answered, limited by --max-buffer-bytes"),
+closed: registry.add("stentor_connections_closed_for_memory", "Number of connections that were closed because they held the most of --max-buffer-bytes"),
+},
+certificate_expiry: registry.add("stentor_certificate_expiry_timestamp_seconds", "Time at which the first certificate in a file expires, in Unix seconds"),
+}
     }
 
     /// Publishes when the first certificate in a file expires, in Unix seconds.
@@ -85,5 +59,41 @@ impl Metrics {
     pub fn add_examples(&self) {
         self.connections.of("clients");
         self.set_certificate_expiry(Path::new("example.crt"), 0);
+    }
+}
+
+/// Registers metrics as they are created, so that none can be forgotten.
+pub trait Register {
+    /// Registers a metric, and returns it.
+    fn add_with<M: Metric + Clone>(&mut self, metric: M, name: &str, help: &str) -> M;
+
+    /// Registers a new counter, gauge or family, and returns it.
+    fn add<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
+        self.add_with(M::default(), name, help)
+    }
+}
+
+impl Register for Registry {
+    fn add_with<M: Metric + Clone>(&mut self, metric: M, name: &str, help: &str) -> M {
+        self.register(name, help, metric.clone());
+        metric
+    }
+}
+
+/// Increments a gauge until it is dropped.
+#[derive(Debug)]
+pub struct GaugeGuard(Gauge);
+
+impl GaugeGuard {
+    /// Increments `gauge`.
+    pub fn increment(gauge: &Gauge) -> GaugeGuard {
+        gauge.inc();
+        GaugeGuard(gauge.clone())
+    }
+}
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        self.0.dec();
     }
 }
