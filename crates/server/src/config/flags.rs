@@ -108,9 +108,11 @@ pub(super) fn default(name: &str) -> &'static str {
     find(name).map_or("", |flag| flag.default)
 }
 
-/// Returns whether an unknown name differs from one of Stentor's own flags only by a typing error.
+/// Returns whether an unknown name differs from one of Stentor's own flags only by a typing error, or has the
+/// prefix that they once had.
 pub(super) fn is_misspelled_own(name: &str) -> bool {
-    all().any(|flag| flag.is_own() && strsim::normalized_damerau_levenshtein(name, flag.name) > 0.8)
+    name.starts_with("stentor-")
+        || all().any(|flag| flag.is_own() && strsim::normalized_damerau_levenshtein(name, flag.name) > 0.8)
 }
 
 /// Returns the end of a message about an unknown name: a suggestion, if a flag has a similar name.

@@ -371,6 +371,7 @@ fn misspelled_flags_get_a_suggestion() {
     assert!(warnings[0].ends_with("; did you mean data-dir?"), "{warnings:?}");
     let error = run_file("cert-dri: a", &[], &[]).unwrap_err().to_string();
     assert!(error.ends_with("; did you mean cert-dir?"), "{error}");
+    assert!(run_file("stentor-cert-dir: a", &[], &[]).is_err());
 }
 
 #[test]
