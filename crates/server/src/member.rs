@@ -1,15 +1,13 @@
 //! A member of a cluster with its services and health checks, which any listener can serve.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-use stentor_state::{AlarmKind, View};
-
 use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::{any, get};
 use futures::future::{BoxFuture, FutureExt};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use stentor_kv_watch::{WatchService, interceptor, wake_streams};
 use stentor_node::journal::Attached;
 use stentor_node::{
@@ -18,6 +16,7 @@ use stentor_node::{
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_relay::requests::Requests;
+use stentor_state::{AlarmKind, View};
 use stentor_transport::{App, BrowserRules, ClientId, Interceptor, LocalGrpc};
 use stentor_watch::Hub;
 use tokio::sync::watch;
@@ -33,7 +32,7 @@ use crate::http::{self, Probe};
 use crate::metrics::Metrics;
 use crate::snapshots::Scheduler;
 use crate::watchers::Sampler;
-use crate::{prefixes, services};
+use crate::{console, gateway, prefixes, services};
 
 /// Time without writes after which /livez fails, so that a supervisor restarts the member.
 const UNABLE_TO_WRITE_TIME: Duration = Duration::from_secs(60);
@@ -167,9 +166,9 @@ impl Member {
         let interceptor = interceptor(&node, config.learner_serves, metrics.clients.clone());
         // The redirect is relative, so that it also works behind a proxy that adds a path.
         let with_root = |console: Router| console.route("/", get(|| async { Redirect::temporary("ui/") }));
-        let console = config.console.map(crate::console::router).map(with_root).unwrap_or_default();
+        let console = config.console.map(console::router).map(with_root).unwrap_or_default();
         let gateway = match config.serves_json {
-            true => crate::gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
+            true => gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
             false => Router::new(),
         };
         let peers = peer_service(node.clone(), received, stop.clone());

@@ -1,14 +1,7 @@
 //! The console: a web page that shows the keys of a store, their history, and its watchers.
 //!
-//! The page is a set of static files, which are part of this crate. It gets all data from the JSON gateway of the same
-//! origin, with the permissions of whoever has logged in. The crate therefore knows neither the store nor the protocol.
-//!
-//! ```
-//! use stentor_server::console::Settings;
-//!
-//! # let gateway = axum::Router::new();
-//! let app = gateway.merge(stentor_server::console::router(Settings { is_writable: false }));
-//! ```
+//! The page is a set of static files, which are part of the program. It gets all data from the JSON gateway of the same
+//! origin, with the permissions of whoever has logged in. This module knows neither the store nor the protocol.
 
 mod files;
 #[cfg(test)]

@@ -10,14 +10,14 @@ use stentor_proto::json::to_json::{self, PieceWriter};
 use stentor_transport::{Charge, MemoryAccount};
 use tonic::{Code, Status};
 
-use crate::gateway::call::{self, Grpc};
+use super::call::{self, Grpc};
 
 /// Approximate size in bytes of the pieces in which answers are converted.
-pub(crate) const PIECE_BYTES: usize = 32 << 10;
+pub(super) const PIECE_BYTES: usize = 32 << 10;
 
 /// The answers of a call. Dropping it cancels the call. Nothing is lost if the future of a method is dropped.
 #[derive(Debug)]
-pub(crate) struct Answers {
+pub(super) struct Answers {
     body: Body,
     /// The part of the last frame that was not moved to `received` yet.
     frame: Bytes,
@@ -26,7 +26,7 @@ pub(crate) struct Answers {
     /// Number of bytes of the current answer that have not been taken.
     left: usize,
     has_ended: bool,
-    account: MemoryAccount,
+    pub(super) account: MemoryAccount,
     /// Charge for the most that `frame` and `received` have held since both were last empty.
     charge: Charge,
 }
@@ -36,7 +36,7 @@ impl Answers {
     ///
     /// # Errors
     /// Returns the status of a call that was refused.
-    pub(crate) async fn of(grpc: Grpc, request: Request<Body>) -> Result<Answers, Status> {
+    pub(super) async fn of(grpc: Grpc, request: Request<Body>) -> Result<Answers, Status> {
         let account = call::account(request.extensions());
         let response = grpc.call(request).await;
         // A call without answers may have its status in the headers.
@@ -47,16 +47,11 @@ impl Answers {
         Ok(Answers { body: response.into_body(), frame, received, left: 0, has_ended, account, charge })
     }
 
-    /// Returns the account of the client.
-    pub(crate) fn account(&self) -> &MemoryAccount {
-        &self.account
-    }
-
     /// Waits until the next answer begins. Returns its length in bytes, or `None` at the end of a successful call.
     ///
     /// # Errors
     /// Returns the status of a failed call.
-    pub(crate) async fn next_length(&mut self) -> Result<Option<usize>, Status> {
+    pub(super) async fn next_length(&mut self) -> Result<Option<usize>, Status> {
         loop {
             if let Some(prefix) = Prefix::read(&self.received) {
                 return Ok(Some(prefix.length));
@@ -68,7 +63,7 @@ impl Answers {
     }
 
     /// Like [`Answers::next_length`], and makes that answer the current one. The previous one must have been taken.
-    pub(crate) async fn begin(&mut self) -> Result<Option<usize>, Status> {
+    pub(super) async fn begin(&mut self) -> Result<Option<usize>, Status> {
         let Some(length) = self.next_length().await? else { return Ok(None) };
         self.received.advance(PREFIX_BYTES);
         self.left = length;
@@ -79,7 +74,7 @@ impl Answers {
     ///
     /// # Errors
     /// Returns the status of a failed call.
-    pub(crate) async fn convert(&mut self, writer: &mut PieceWriter, json: &mut Vec<u8>) -> Result<bool, Status> {
+    pub(super) async fn convert(&mut self, writer: &mut PieceWriter, json: &mut Vec<u8>) -> Result<bool, Status> {
         let enough = json.len() + PIECE_BYTES;
         loop {
             let used = writer.push(&self.received, json).map_err(|_| malformed())?;
@@ -96,7 +91,7 @@ impl Answers {
     ///
     /// # Errors
     /// Returns the status of a failed call.
-    pub(crate) async fn merge_field(&mut self, message: &mut impl Message) -> Result<bool, Status> {
+    pub(super) async fn merge_field(&mut self, message: &mut impl Message) -> Result<bool, Status> {
         while self.left > 0 {
             if let Some(length) = to_json::field_length(&self.received).map_err(|_| malformed())? {
                 self.left = self.left.checked_sub(length).ok_or_else(malformed)?;

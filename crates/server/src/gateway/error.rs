@@ -37,23 +37,23 @@ fn message(status: &Status) -> &str {
 }
 
 /// Returns the response of a call that failed before its first answer.
-pub(crate) fn response(status: &Status) -> Response {
+pub(super) fn response(status: &Status) -> Response {
     respond(status, json(status))
 }
 
 /// Returns the error of a call with one answer.
-pub(crate) fn json(status: &Status) -> String {
+pub(super) fn json(status: &Status) -> String {
     let message = Value::from(message(status));
     format!(r#"{{"error":{message}, "code":{}, "message":{message}}}"#, status.code() as i32)
 }
 
 /// Returns the response of a stream that failed before its first answer.
-pub(crate) fn stream_response(status: &Status) -> Response {
+pub(super) fn stream_response(status: &Status) -> Response {
     respond(status, stream_json(status) + "\n")
 }
 
 /// Returns the last object of a stream that failed.
-pub(crate) fn stream_json(status: &Status) -> String {
+pub(super) fn stream_json(status: &Status) -> String {
     let code = status.code() as i32;
     let (http_status, name) = http_status(status.code());
     let http_code = http_status.as_u16();

@@ -23,10 +23,9 @@ use stentor_proto::json::to_json::{PieceWriter, Style};
 use stentor_transport::{Charge, JSON_FACTOR};
 use tonic::{Code, Status};
 
-use crate::gateway::answers::{Answers, PIECE_BYTES};
-use crate::gateway::call::{self, FindGrpc, Grpc};
-use crate::gateway::error;
-use crate::gateway::websocket;
+use super::answers::{Answers, PIECE_BYTES};
+use super::call::{self, FindGrpc, Grpc};
+use super::{error, websocket};
 
 /// Answers above this size in bytes are converted while they are sent, so that they take little memory. Their length
 /// isn't known in advance.
@@ -37,7 +36,7 @@ const WITHOUT_CODES: [&str; 2] = ["/v3lockpb.Lock/", "/v3electionpb.Election/"];
 
 /// Converts between HTTP requests and gRPC calls.
 #[derive(Debug)]
-pub(crate) struct Gateway {
+pub(super) struct Gateway {
     /// Methods by their path below `/v3/`.
     routes: HashMap<&'static str, Route>,
     max_message_bytes: usize,
@@ -45,22 +44,22 @@ pub(crate) struct Gateway {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Route {
-    pub(crate) grpc_path: &'static str,
-    pub(crate) method: schema::Method,
+pub(super) struct Route {
+    pub(super) grpc_path: &'static str,
+    pub(super) method: schema::Method,
 }
 
 /// A part of the JSON for an answer of a stream.
-pub(crate) struct Piece {
-    pub(crate) json: Vec<u8>,
-    pub(crate) is_last: bool,
+pub(super) struct Piece {
+    pub(super) json: Vec<u8>,
+    pub(super) is_last: bool,
     /// Charge for `json`.
-    pub(crate) charge: Charge,
+    pub(super) charge: Charge,
 }
 
 /// Determines when an answer of a stream is split into pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Splitting {
+pub(super) enum Splitting {
     /// Every large answer is split, since the client can't notice it.
     Freely,
     /// An answer is split only if it is larger than a request may be, and the memory budget has little room.
@@ -68,7 +67,7 @@ pub(crate) enum Splitting {
 }
 
 impl Gateway {
-    pub(crate) fn new(max_message_bytes: usize, find_grpc: FindGrpc) -> Gateway {
+    pub(super) fn new(max_message_bytes: usize, find_grpc: FindGrpc) -> Gateway {
         let mut routes = HashMap::new();
         for row in METHODS {
             for json_path in row.json_paths {
@@ -80,7 +79,7 @@ impl Gateway {
     }
 
     /// Returns the services for a request.
-    pub(crate) fn grpc(&self, request: &Parts) -> Result<Grpc, Status> {
+    pub(super) fn grpc(&self, request: &Parts) -> Result<Grpc, Status> {
         (self.find_grpc)(&request.extensions).ok_or_else(|| {
             bug!("a request has no gRPC service");
             Status::internal("the gateway has no services")
@@ -95,19 +94,19 @@ impl Gateway {
     }
 
     /// Converts the answers of a stream while they arrive. The result ends after its first error.
-    pub(crate) fn results(
+    pub(super) fn results(
         self: Arc<Self>,
         message: MessageId,
         mut answers: Answers,
         splitting: Splitting,
     ) -> BoxStream<'static, Result<Piece, Status>> {
         Box::pin(async_stream::try_stream! {
-            let account = answers.account().clone();
+            let account = answers.account.clone();
             while let Some(length) = answers.begin().await? {
                 let mut json = buffer(length);
                 let mut charge = account.for_response();
                 json.extend_from_slice(br#"{"result":"#);
-                let mut writer = PieceWriter::new( message, length, Style::Compact, &mut json);
+                let mut writer = PieceWriter::new(message, length, Style::Compact, &mut json);
                 let mut is_whole = splitting == Splitting::Reluctantly;
                 while !answers.convert(&mut writer, &mut json).await? {
                     charge.set(json.len());
@@ -125,7 +124,7 @@ impl Gateway {
     }
 
     /// Returns the maximum size of a request in JSON.
-    pub(crate) fn max_body_bytes(&self) -> usize {
+    pub(super) fn max_body_bytes(&self) -> usize {
         self.max_message_bytes.saturating_mul(JSON_FACTOR)
     }
 
@@ -141,7 +140,7 @@ impl Gateway {
 }
 
 /// Handles a request below `/v3/`.
-pub(crate) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
+pub(super) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
     handle(gateway, request).await.unwrap_or_else(|status| error::response(&status))
 }
 
@@ -183,7 +182,7 @@ fn message(id: MessageId, json: &[u8]) -> Result<Vec<u8>, Status> {
 }
 
 /// Converts all objects in `json` to framed messages.
-pub(crate) fn messages(id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status> {
+pub(super) fn messages(id: MessageId, mut json: &[u8]) -> Result<Vec<u8>, Status> {
     let mut framed = Vec::with_capacity(json.len());
     while !json.trim_ascii().is_empty() {
         let used = framing::append(&mut framed, |to| from_json::convert(id, json, to)).map_err(malformed_request)?;
@@ -207,7 +206,7 @@ async fn grpc_request(route: Route, parts: Parts, body: Body) -> Result<Request<
 async fn unary(grpc: Grpc, route: Route, request: Request<Body>) -> Result<Response, Status> {
     let mut answers = Answers::of(grpc, request).await?;
     let Some(length) = answers.begin().await? else { return Err(Status::internal("the service sent no answer")) };
-    let mut charge = answers.account().for_response();
+    let mut charge = answers.account.for_response();
     let mut pieces = answer(route.method.output, answers, length);
     if length > WHOLE_BYTES {
         return Ok(json_response(Body::from_stream(pieces)));
@@ -265,7 +264,7 @@ fn buffer(length: usize) -> Vec<u8> {
 fn answer(message: MessageId, mut answers: Answers, length: usize) -> BoxStream<'static, Result<Vec<u8>, Status>> {
     Box::pin(async_stream::try_stream! {
         let mut json = buffer(length);
-        let mut writer = PieceWriter::new( message, length, Style::Spaced, &mut json);
+        let mut writer = PieceWriter::new(message, length, Style::Spaced, &mut json);
         while !answers.convert(&mut writer, &mut json).await? {
             yield std::mem::take(&mut json);
         }

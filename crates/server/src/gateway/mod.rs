@@ -7,7 +7,7 @@
 //!   line, and can also be used through a WebSocket.
 //! - `/watch` sends changes of keys to browsers, as server-sent events, and to shell scripts, by long polling.
 //!
-//! The crate knows the protocol but no store: it needs only a [`GrpcService`], which it finds among the extensions of
+//! It knows the protocol but no store: it needs only a [`GrpcService`], which it finds among the extensions of
 //! each request. There it also finds the client's [`MemoryAccount`](stentor_transport::MemoryAccount), to which it charges the
 //! memory of its conversions.
 
@@ -31,10 +31,7 @@ use methods::Gateway;
 /// Returns the HTTP endpoints of the gateway. Each request must have a `G` among its extensions, whose services accept
 /// messages of up to `max_message_bytes`.
 pub fn router<G: GrpcService + Clone>(max_message_bytes: usize) -> Router {
-    routes(max_message_bytes, |extensions| Some(Arc::new(extensions.get::<G>()?.clone())))
-}
-
-fn routes(max_message_bytes: usize, find_grpc: FindGrpc) -> Router {
+    let find_grpc: FindGrpc = |extensions| Some(Arc::new(extensions.get::<G>()?.clone()));
     let gateway = Arc::new(Gateway::new(max_message_bytes, find_grpc));
     let mut router = Router::new();
     for path in ["/v3", "/v3/", "/v3/{*method}", "/v3beta/", "/v3beta/{*method}"] {

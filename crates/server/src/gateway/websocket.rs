@@ -1,10 +1,7 @@
 //! Streams through WebSockets, which browsers can open: each text message is a request, or an answer.
 
-use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use axum::response::IntoResponse as _;
@@ -19,20 +16,20 @@ use http::request::Parts;
 use http::{Response, StatusCode};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use stentor_transport::Charge;
-use tokio::io::{AsyncRead, AsyncWriteExt as _, ReadBuf};
+use tokio::io::AsyncWriteExt as _;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
+use tokio_util::io::InspectReader;
 use tonic::Status;
 
-use crate::gateway::answers::Answers;
-use crate::gateway::call::{self, Grpc};
-use crate::gateway::error;
-use crate::gateway::methods::{Gateway, Piece, Route, Splitting, messages};
+use super::answers::Answers;
+use super::call::{self, Grpc};
+use super::error;
+use super::methods::{Gateway, Piece, Route, Splitting, messages};
 
 /// Subprotocol that announces a token. Browsers can't set other headers.
 const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
@@ -44,34 +41,13 @@ const FRAME_BYTES: usize = 16 << 10;
 /// Size of the header of a control frame from a client.
 const CONTROL_HEADER_BYTES: usize = 6;
 
-/// Charges the memory of the messages that a WebSocket receives.
-struct Metered<R> {
-    reader: R,
-    /// Number of bytes that were read since the last complete message.
-    unfinished: Arc<AtomicUsize>,
-    charge: Charge,
-}
-
-impl<R: AsyncRead + Unpin> AsyncRead for Metered<R> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
-        let read = buffer.filled().len() - before;
-        let unfinished = self.unfinished.fetch_add(read, Relaxed) + read;
-        // The buffer keeps the size of the largest message, and a converted copy may wait for the service.
-        let bytes = self.charge.bytes().max(unfinished * 2);
-        self.charge.set(bytes);
-        Poll::Ready(Ok(()))
-    }
-}
-
 /// Returns whether a request asks for a WebSocket.
-pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
+pub(super) fn is_requested(headers: &HeaderMap) -> bool {
     headers.get(UPGRADE).is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 /// Accepts a WebSocket, and serves it in a task of the server. `route` is `None` for an unknown path.
-pub(crate) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mut request: Parts) -> Response<Body> {
+pub(super) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mut request: Parts) -> Response<Body> {
     let key = request.headers.get(SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes()));
     let (Some(key), Some(upgrade)) = (key, request.extensions.remove::<OnUpgrade>()) else {
         return error::response(&Status::invalid_argument("the request can't be upgraded to a websocket"));
@@ -93,10 +69,14 @@ pub(crate) fn accept(gateway: Arc<Gateway>, grpc: Grpc, route: Option<Route>, mu
                 .write_buffer_size(0)
                 // Bounds the answers to the pings of a client that reads nothing.
                 .max_write_buffer_size(FRAME_BYTES * 4);
-            let (reader, writer) = tokio::io::split(TokioIo::new(connection));
-            let unfinished = Arc::<AtomicUsize>::default();
-            let charge = call::account(&request.extensions).for_request();
-            let connection = tokio::io::join(Metered { reader, unfinished: unfinished.clone(), charge }, writer);
+            // Number of bytes that were read since the last complete message.
+            let unfinished = AtomicUsize::new(0);
+            let mut charge = call::account(&request.extensions).for_request();
+            let connection = InspectReader::new(TokioIo::new(connection), |read: &[u8]| {
+                let bytes = unfinished.fetch_add(read.len(), Relaxed) + read.len();
+                // The buffer keeps the size of the largest message, and a converted copy may wait for the service.
+                charge.set(charge.bytes().max(bytes * 2));
+            });
             let mut socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
             let metered = (&mut socket).inspect(|message| match message {
                 // These may arrive between the frames of a message.
@@ -135,7 +115,7 @@ where
         Some(route) => {
             let (requests, body) = mpsc::channel(0);
             tokio::select! {
-                () = receive( route, from_client, requests) => None,
+                () = receive(route, from_client, requests) => None,
                 result = answer(gateway, grpc, route, request, Body::from_stream(body), &mut to_client) => {
                     result.err().map(|status| error::stream_json(&status))
                 }

@@ -1,14 +1,9 @@
 //! Lets HTTP handlers call the gRPC services.
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use axum::body::Body;
-use futures::future::BoxFuture;
 use http::{Request, Response};
-use hyper::rt::Executor;
-use tower::Service;
 
 use crate::call::service::{Client, Entrance, answer_grpc};
 use crate::client::WorkAccount;
@@ -22,28 +17,17 @@ use crate::state::OpenStream;
 #[derive(Clone, Debug)]
 pub struct LocalGrpc(pub(super) Arc<Client>);
 
-impl Service<Request<Body>> for LocalGrpc {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
+impl LocalGrpc {
+    /// Answers a gRPC request.
+    pub async fn answer(self, request: Request<Body>) -> Response<Body> {
+        let stream = OpenStream::new(&self.0.connection);
+        let Ok(response) = answer_grpc(self.0, request, stream, Entrance::Local).await;
+        response.map(Body::new)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let answer = answer_grpc(self.0.clone(), request, OpenStream::new(&self.0.connection), Entrance::Local);
-        Box::pin(async { Ok(answer.await?.map(Body::new)) })
-    }
-}
-
-/// Runs tasks that serve an upgraded connection. They count as a connection, and end with the server, or when
-/// the memory budget closes the connection.
-impl<F> Executor<F> for LocalGrpc
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    fn execute(&self, task: F) {
+    /// Runs a task that serves an upgraded connection. It counts as a connection, and ends with the server, or when the
+    /// memory budget closes the connection.
+    pub fn execute(&self, task: impl Future<Output = ()> + Send + 'static) {
         let kill = self.0.connection.account.close_token().clone();
         self.0.server.spawn(WorkAccount::client(), kill.run_until_cancelled_owned(task));
     }

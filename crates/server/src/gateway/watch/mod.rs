@@ -32,7 +32,7 @@ use query::{Encoding, Query};
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// Handles a request for `/watch`.
-pub(crate) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
+pub(super) async fn serve(State(gateway): State<Arc<Gateway>>, request: Request<Body>) -> Response {
     handle(&gateway, request.into_parts().0).await.unwrap_or_else(|status| error::response(&status))
 }
 

@@ -1,7 +1,5 @@
 //! Parses the parameters of `/watch`.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use http::HeaderValue;
 use percent_encoding::percent_decode_str;
@@ -77,7 +75,7 @@ impl Query {
 
 /// Decodes the percent-encoded value of a query parameter.
 fn decoded(value: &str) -> Bytes {
-    Bytes::from(Cow::from(percent_decode_str(&value.replace('+', " "))).into_owned())
+    percent_decode_str(&value.replace('+', " ")).collect()
 }
 
 fn invalid(name: &'static str, value: &[u8], expected: &'static str) -> QueryError {
