@@ -29,7 +29,7 @@ pub fn run(config: &Config, mut warnings: Vec<String>) -> ExitCode {
         directories(config, &mut warnings),
         log_files(config, &mut warnings),
         source(config),
-        journal(config),
+        config.journal.iter().try_for_each(JournalConfig::check_files).map_err(Into::into),
     ];
     let mut problems: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| error.to_string()).collect();
     // Clients and members often share their files.
@@ -189,9 +189,4 @@ fn source(config: &Config) -> Checked {
     let _entered = runtime.enter();
     relay::source(config, settings)?;
     Ok(())
-}
-
-/// Checks the files with which a member connects to its database. It doesn't connect.
-fn journal(config: &Config) -> Checked {
-    Ok(config.journal.iter().try_for_each(JournalConfig::check_files)?)
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use stentor_node::{Environment, Storage};
+use stentor_node::{Environment, StartError, Storage};
 use stentor_transport::{Listener, Server};
 use tokio_util::sync::CancellationToken;
 
 use crate::audit::AuditLog;
 use crate::config::Config;
-use crate::member::{Member, MemberError, Origin};
+use crate::member::{Member, Origin};
 use crate::metrics::Metrics;
 
 /// Maximum time for client calls to finish during a shutdown.
@@ -37,8 +37,8 @@ impl Instance {
     /// The flags for data, sockets, relays and the audit log have no effect.
     ///
     /// # Errors
-    /// Returns a [`MemberError`] if the member can't be started.
-    pub fn new(storage: Storage, config: &Config, environment: Environment) -> Result<Instance, MemberError> {
+    /// Returns a [`StartError`] if the member can't be started.
+    pub fn new(storage: Storage, config: &Config, environment: Environment) -> Result<Instance, StartError> {
         Instance::with_metrics(
             Origin::Raft { storage, joined: None },
             config,
@@ -52,7 +52,7 @@ impl Instance {
         config: &Config,
         environment: Environment,
         metrics: Metrics,
-    ) -> Result<Instance, MemberError> {
+    ) -> Result<Instance, StartError> {
         let stop = CancellationToken::new();
         let member = Member::start(origin, config, environment, metrics.clone(), &stop);
         // Some of its tasks may have started.

@@ -122,8 +122,7 @@ pub mod member;
 pub mod metrics;
 mod pages;
 mod prefixes;
-#[doc(hidden)]
-pub mod rpc;
+mod rpc;
 mod services;
 mod snapshots;
 #[doc(hidden)]

@@ -66,17 +66,6 @@ fn list_members(view: &View) -> impl IntoResponse + use<> {
     ([(::http::header::CONTENT_TYPE, "application/json")], members.collect::<serde_json::Value>().to_string())
 }
 
-/// Reason why a member could not start.
-#[derive(Debug, thiserror::Error)]
-pub enum MemberError {
-    /// The node could not start.
-    #[error(transparent)]
-    Node(#[from] StartError),
-    /// The service descriptors for reflection are invalid, which is an error in the build.
-    #[error("invalid service descriptors: {0}")]
-    Reflection(#[from] tonic_reflection::server::Error),
-}
-
 /// The data from which a member starts.
 pub(crate) enum Origin<'a> {
     /// A store and a Raft log. `joined` is for a member that has joined a cluster and has no data yet.
@@ -116,7 +105,7 @@ impl Member {
         environment: Environment,
         metrics: Metrics,
         stop: &CancellationToken,
-    ) -> Result<Member, MemberError> {
+    ) -> Result<Member, StartError> {
         let of_node = metrics.node.clone();
         let (received, (node, mut running)) = match origin {
             Origin::Raft { storage, joined } => {
@@ -137,7 +126,7 @@ impl Member {
         );
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(&node, hub.clone(), background.clone(), serving.clone());
-        let (routes, health) = services::routes(&node, config, &metrics, hub.clone(), watch, coordination, &serving)?;
+        let (routes, health) = services::routes(&node, config, &metrics, hub.clone(), watch, coordination, &serving);
         let sampler =
             Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.local.environment.clone());
         let workers = node.local.environment.workers;

@@ -31,9 +31,6 @@ use crate::rpc::{
 };
 
 /// Returns the routes of all services, and a handle to set the status of the health service.
-///
-/// # Errors
-/// Returns an error if the file descriptors for reflection are invalid.
 pub(crate) fn routes(
     node: &Node,
     config: &Config,
@@ -42,12 +39,15 @@ pub(crate) fn routes(
     watch: WatchService,
     coordination: Coordination,
     stop: &CancellationToken,
-) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
+) -> (Routes, HealthReporter) {
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(FILE_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let (Ok(v1), Ok(v1alpha)) = (reflection().build_v1(), reflection().build_v1alpha()) else {
+        unreachable!("the generated service descriptors are invalid")
     };
     let limit = config.max_message_bytes();
     // The size of responses is unlimited.
@@ -84,12 +84,12 @@ pub(crate) fn routes(
         .add_service(limited!(AuthServer, auth))
         .add_service(limited!(LockServer, LockService(coordination.clone())))
         .add_service(limited!(ElectionServer, ElectionService(coordination)))
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?);
+        .add_service(v1)
+        .add_service(v1alpha);
     let generated = routes.into_axum_router().layer(map_response(hold_share));
     let kv = KvService::new(local(), reads(), writes(), node.compactor.clone());
     let router = generated.merge(kv.routes()).merge(watch.routes());
-    Ok((Routes::from(router), reporter))
+    (Routes::from(router), reporter)
 }
 
 #[cfg(test)]

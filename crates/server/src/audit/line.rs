@@ -186,17 +186,8 @@ pub(super) fn escape(key: &[u8]) -> String {
 
 /// Returns the key that [`escape`] represents by this text. `None` if a `%` isn't followed by two hexadecimal digits.
 pub(crate) fn unescape(text: &str) -> Option<Vec<u8>> {
-    let mut parts = text.split('%');
-    let mut key = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-            return None;
-        }
-        key.push(u8::from_str_radix(digits, 16).ok()?);
-        key.extend_from_slice(rest.as_bytes());
-    }
-    Some(key)
+    let is_escape = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
+    text.split('%').skip(1).all(is_escape).then(|| percent_encoding::percent_decode_str(text).collect())
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub(super) fn derive(values: &mut Values, is_relay: bool) -> Result<(), ConfigEr
             fill(values, &format!("{side}{flag}"), &directory.join(file).to_string_lossy());
         }
     }
-    if values.text("peer-cert-allowed-hostname").is_empty() {
+    if !values.has("peer-cert-allowed-hostname") {
         fill(values, "peer-cert-allowed-cn", MEMBER_NAME);
     }
     let hosts = certified_hosts(Path::new(values.text("peer-cert-file")))?;

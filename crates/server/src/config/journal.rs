@@ -4,6 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use stentor_journal::Database;
+#[cfg(feature = "postgres")]
+use stentor_journal::postgres::{Postgres, Settings};
 
 use super::Config;
 use super::error::{ConfigError, usage};
@@ -29,7 +31,7 @@ pub struct JournalConfig {
 enum Place {
     #[cfg(feature = "postgres")]
     Postgres {
-        settings: Box<stentor_journal::postgres::Settings>,
+        settings: Box<Settings>,
         accepts_no_fsync: bool,
     },
     Given(Arc<dyn Database>),
@@ -47,18 +49,14 @@ impl JournalConfig {
 
     /// Returns the database with the methods that concern all of its clusters.
     #[cfg(all(feature = "binary", feature = "postgres"))]
-    pub(crate) fn postgres(&self) -> Option<stentor_journal::postgres::Postgres> {
+    pub(crate) fn postgres(&self) -> Option<Postgres> {
         let Place::Postgres { settings, accepts_no_fsync } = &self.place else { return None };
         Some(self.connect(settings, *accepts_no_fsync))
     }
 
     #[cfg(feature = "postgres")]
-    fn connect(
-        &self,
-        settings: &stentor_journal::postgres::Settings,
-        accepts_no_fsync: bool,
-    ) -> stentor_journal::postgres::Postgres {
-        stentor_journal::postgres::Postgres::new(settings.clone(), &self.cluster).accept_no_fsync(accepts_no_fsync)
+    fn connect(&self, settings: &Settings, accepts_no_fsync: bool) -> Postgres {
+        Postgres::new(settings.clone(), &self.cluster).accept_no_fsync(accepts_no_fsync)
     }
 
     /// Checks the files that the connection string names.
@@ -155,7 +153,7 @@ pub(super) fn check_flags(values: &Values, is_relay: bool) -> Result<(), ConfigE
             false => Ok(()),
         };
     }
-    if values.text("journal").is_empty() {
+    if !values.has("journal") {
         // If a template has left it empty, the member must not create a cluster with Raft.
         return Err(usage!("--journal is empty: set it to a URL such as postgres://USER@HOST/DATABASE, or remove it"));
     }
@@ -193,7 +191,7 @@ pub(super) fn journal(values: &Values, variables: Variables<'_>, mut config: Con
 
 #[cfg(feature = "postgres")]
 fn place(values: &Values, variables: Variables<'_>) -> Result<Place, ConfigError> {
-    let settings = stentor_journal::postgres::Settings::parse(values.text("journal"), variables);
+    let settings = Settings::parse(values.text("journal"), variables);
     let settings = Box::new(settings.map_err(|error| usage!("--journal: {error}"))?);
     Ok(Place::Postgres { settings, accepts_no_fsync: values.bool("unsafe-no-fsync") })
 }

@@ -81,9 +81,7 @@ impl Place {
         };
         let name = queue.key_of(lease);
         let key = OwnKey { store: store.clone(), name: name.clone(), lease, owns_lease, owned_at: None };
-        let created = Revision::ZERO;
-        let written = Revision::ZERO;
-        let mut place = Place { key, created, written, background, is_kept: false };
+        let mut place = Place { key, created: Revision::ZERO, written: Revision::ZERO, background, is_kept: false };
         let put = store::put(&name, value, Some(lease));
         let is_new = store::created_at(&name, Revision::ZERO);
         let txn =

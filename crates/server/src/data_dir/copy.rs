@@ -1,6 +1,5 @@
 //! The directory in which a relay keeps its copy.
 
-use std::borrow::Cow;
 use std::io;
 use std::path::Path;
 
@@ -18,53 +17,35 @@ const REMOVED: &str = "copy.removed";
 const PREVIOUS: &str = "node.previous";
 
 /// File next to the copy with the prefix of its keys, which is empty if all keys were copied.
-const PREFIX: &str = "prefix";
+pub(super) const PREFIX: &str = "prefix";
 
-/// Reason why the directory of a copy can't be used.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum CopyDirError {
-    /// The directory belongs to a normal member.
-    #[error("--data-dir contains the data of a cluster member, which is no copy: choose another directory")]
-    OfMember,
-    /// The old copy can't be removed.
-    #[error("can't remove the old copy of the source: {0}")]
-    Remove(io::Error),
-    /// The copy has other keys than those that `--prefix` selects.
-    #[error("the copy in --data-dir was created with --prefix={0:?}: use that prefix, or a new directory")]
-    OtherPrefix(String),
-    /// The prefix of the copy can't be read or written.
-    #[error("can't use the file `{PREFIX}` in --data-dir, which must contain the --prefix of the copy: {0}")]
-    PrefixFile(io::Error),
-    /// The storage can't be opened.
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-}
-
-/// Returns the configuration with the place of the data, if `stentor relay` has created the data directory.
-pub(crate) fn locate_data(config: &Config) -> Result<Cow<'_, Config>, DataDirError> {
-    if config.relay.is_some() || Contents::of(&config.data_dir, &config.wal_dir)?.is_of_member() {
-        return Ok(Cow::Borrowed(config));
+/// Points the configuration to the place of the data, if `stentor relay` has created the data directory.
+pub(crate) fn locate_data(config: &mut Config) -> Result<(), DataDirError> {
+    let copy = config.data_dir.join(COPY);
+    if config.relay.is_none()
+        && !Contents::of(&config.data_dir, &config.wal_dir)?.is_of_member()
+        && !Contents::of(&copy, &copy.join(LOG))?.is_new()
+    {
+        if config.wal_dir == config.data_dir.join(LOG) {
+            config.wal_dir = copy.join(LOG);
+        }
+        config.data_dir = copy;
     }
-    let data_dir = config.data_dir.join(COPY);
-    if Contents::of(&data_dir, &data_dir.join(LOG))?.is_new() {
-        return Ok(Cow::Borrowed(config));
-    }
-    let wal_dir = if config.wal_dir == config.data_dir.join(LOG) { data_dir.join(LOG) } else { config.wal_dir.clone() };
-    Ok(Cow::Owned(Config { data_dir, wal_dir, ..config.clone() }))
+    Ok(())
 }
 
 /// Prepares the directory around the copy. An old copy that was being removed is gone afterwards.
-pub(crate) fn prepare(config: &Config, relay: &RelayConfig) -> Result<(), CopyDirError> {
+pub(crate) fn prepare(config: &Config, relay: &RelayConfig) -> Result<(), DataDirError> {
     let Some(directory) = &relay.directory else { return Ok(()) };
     if Contents::of(directory, &directory.join(LOG))?.is_of_member() {
-        return Err(CopyDirError::OfMember);
+        return Err(DataDirError::OfMember);
     }
     keep_etcd_out(directory)?;
     private::protect(directory, |name| [COPY, PREVIOUS].contains(&name) || holds_data(name));
-    files::remove_all(&directory.join(REMOVED)).map_err(CopyDirError::Remove)?;
+    files::remove_all(&directory.join(REMOVED)).map_err(DataDirError::RemoveCopy)?;
     let has_copy = Contents::of(&config.data_dir, &config.wal_dir)?.holds_keys();
-    let prefix = copied_prefix(directory, &relay.prefix, has_copy).map_err(CopyDirError::PrefixFile)?;
-    if prefix == relay.prefix { Ok(()) } else { Err(CopyDirError::OtherPrefix(prefix)) }
+    let prefix = copied_prefix(directory, &relay.prefix, has_copy).map_err(DataDirError::PrefixFile)?;
+    if prefix == relay.prefix { Ok(()) } else { Err(DataDirError::OtherPrefix(prefix)) }
 }
 
 /// Returns the prefix with which the copy was created. If there is no copy yet, that is `wanted`.
@@ -78,17 +59,17 @@ fn copied_prefix(directory: &Path, wanted: &str, has_copy: bool) -> io::Result<S
 }
 
 /// Removes the copy, after its store was closed. If this is interrupted, the next start finishes it.
-pub(crate) fn remove_copy(config: &Config, relay: &RelayConfig) -> Result<(), CopyDirError> {
+pub(crate) fn remove_copy(config: &Config, relay: &RelayConfig) -> Result<(), DataDirError> {
     let Some(directory) = &relay.directory else { return Ok(()) };
-    files::remove_atomically(&config.data_dir, &directory.join(REMOVED)).map_err(CopyDirError::Remove)
+    files::remove_atomically(&config.data_dir, &directory.join(REMOVED)).map_err(DataDirError::RemoveCopy)
 }
 
 /// Renames the copy to [`PREVIOUS`], and deletes any older copy with that name. Its store must be closed.
-pub(crate) fn set_copy_aside(config: &Config, relay: &RelayConfig) -> Result<(), CopyDirError> {
+pub(crate) fn set_copy_aside(config: &Config, relay: &RelayConfig) -> Result<(), DataDirError> {
     let Some(directory) = &relay.directory else { return Ok(()) };
     let previous = directory.join(PREVIOUS);
-    files::remove_atomically(&previous, &directory.join(REMOVED)).map_err(CopyDirError::Remove)?;
-    std::fs::rename(&config.data_dir, &previous).map_err(CopyDirError::Remove)?;
+    files::remove_atomically(&previous, &directory.join(REMOVED)).map_err(DataDirError::RemoveCopy)?;
+    std::fs::rename(&config.data_dir, &previous).map_err(DataDirError::RemoveCopy)?;
     warn!(path = %previous.display(), "kept the old copy: delete it unless the source has lost data");
     Ok(())
 }

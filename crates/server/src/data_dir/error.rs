@@ -8,6 +8,7 @@ use stentor_mvcc::snapshot::RestoreError;
 use stentor_node::RestoredError;
 
 use super::SNAPSHOT;
+use super::copy::PREFIX;
 use super::owner::WrongOwner;
 
 /// Reason why the data directory can't be used.
@@ -100,6 +101,18 @@ pub(crate) enum DataDirError {
     /// The restored snapshot can't become the store of this member.
     #[error("can't use the snapshot in {path}: {cause}")]
     Restored { path: PathBuf, cause: RestoredError },
+    /// The directory of a relay belongs to a normal member.
+    #[error("--data-dir contains the data of a cluster member, which is no copy: choose another directory")]
+    OfMember,
+    /// The old copy can't be removed.
+    #[error("can't remove the old copy of the source: {0}")]
+    RemoveCopy(io::Error),
+    /// The copy has other keys than those that `--prefix` selects.
+    #[error("the copy in --data-dir was created with --prefix={0:?}: use that prefix, or a new directory")]
+    OtherPrefix(String),
+    /// The prefix of the copy can't be read or written.
+    #[error("can't use the file `{PREFIX}` in --data-dir, which must contain the --prefix of the copy: {0}")]
+    PrefixFile(io::Error),
     /// The files don't form the data of one member.
     #[error(transparent)]
     Damaged(#[from] Fault),

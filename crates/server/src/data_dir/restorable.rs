@@ -13,7 +13,7 @@ use super::{Cache, Contents, DataDirError, LOG, RESTORING, SNAPSHOT, build, file
 
 /// The store in a directory that `stentorctl snapshot restore` has prepared, or in the cache of a stopped member.
 pub(crate) struct Restorable {
-    store: Store,
+    pub(crate) store: Store,
     /// Dropped after the store.
     source: Source,
 }
@@ -52,10 +52,6 @@ impl Restorable {
             return Err(unusable("its cache is empty"));
         }
         Ok(Restorable { store, source })
-    }
-
-    pub(crate) fn store(&self) -> &Store {
-        &self.store
     }
 
     /// Removes a snapshot that was restored, and leaves an empty cache in its place. A cache is kept.

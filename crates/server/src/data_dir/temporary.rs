@@ -25,7 +25,7 @@ const KEEP: &str = "keep";
 
 /// A locked directory. Dropping this leaves it behind.
 pub(crate) struct Temporary {
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     /// True if an earlier member has left it behind.
     pub(crate) is_inherited: bool,
     _lock: File,
@@ -70,10 +70,6 @@ impl Temporary {
         }
     }
 
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Leaves the directory to the operator, or to the next member on its journal.
     pub(crate) fn keep(self) {
         let path = self.path.display();
@@ -104,7 +100,7 @@ mod tests {
         let parent = folder.path();
         let running = Temporary::open(parent, "a").unwrap();
         let lost = Temporary::open(parent, "a").unwrap();
-        let kept = lost.path().to_path_buf();
+        let kept = lost.path.clone();
         lost.keep();
         let [abandoned, link, other] =
             ["00000000000000aa", "00000000000000bb", "mine"].map(|rest| parent.join(format!("{PREFIX}{rest}")));
@@ -113,8 +109,8 @@ mod tests {
         std::os::unix::fs::symlink(&other, &link).unwrap();
 
         Temporary::open(parent, "b").unwrap().remove();
-        assert!(!abandoned.exists() && [running.path(), &kept, &link, &other].iter().all(|path| path.exists()));
+        assert!(!abandoned.exists() && [&running.path, &kept, &link, &other].iter().all(|path| path.exists()));
         assert_eq!(names(parent).unwrap().len(), 4);
-        assert_eq!(Temporary::open(parent, "a").unwrap().path(), kept);
+        assert_eq!(Temporary::open(parent, "a").unwrap().path, kept);
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct Limiter {
     places: HashMap<Identifier, Place>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Place {
     level: &'static str,
     caller: String,
@@ -53,9 +53,7 @@ impl Limiter {
         let place = self.places.entry(place).or_insert_with(|| Place {
             level: line.level,
             caller: line.caller.clone(),
-            logged: 0,
-            bytes: 0,
-            messages: HashMap::new(),
+            ..Place::default()
         });
         let has_room = place.logged < SAME_PLACE && place.bytes < PLACE_BYTES;
         let message = if has_room || place.messages.contains_key(&line.msg) { &line.msg } else { OTHERS };

@@ -66,11 +66,11 @@ async fn create(journal: &JournalConfig, from: &Path) -> Outcome {
         return Err(JournalError::Exists.into());
     }
     let source = Restorable::open(from)?;
-    let view = source.store().view();
+    let view = source.store.view();
     let revision = view.revision().get();
     let keys = view.keys();
     drop(view);
-    restore(source.store(), &*journal.database(), &Environment::system()).await?;
+    restore(&source.store, &*journal.database(), &Environment::system()).await?;
     source.finish()?;
     Ok(format!(
         "Created the cluster {0} from revision {revision}, with {keys} keys. Start its members with --journal-cluster={0}.\n",

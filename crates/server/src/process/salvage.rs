@@ -10,12 +10,11 @@ use crate::{descriptors, private};
 
 /// Salvages the data directory of a stopped member. Succeeds if the member can be started afterwards.
 /// `is_forced` allows this for a member of a cluster with other voters.
-pub fn salvage(config: &Config, is_forced: bool) -> Outcome {
+pub fn salvage(config: &mut Config, is_forced: bool) -> Outcome {
     private::set_umask();
     descriptors::raise_limit();
-    let located = copy::locate_data(config);
     // Salvaging reports the same error.
-    let config = located.as_deref().unwrap_or(config);
+    let _ = copy::locate_data(config);
     let path = config.data_dir.display();
     match saving::salvage(config, is_forced) {
         Ok(None) => Ok(format!("The data in {path} is intact. Nothing was changed.\n")),

@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status};
 use super::{Reply, caller, split};
 
 /// gRPC service `Auth`.
-pub struct AuthService {
+pub(crate) struct AuthService {
     pub(crate) local: Arc<Local>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) accounts: Arc<Accounts>,

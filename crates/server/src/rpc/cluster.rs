@@ -16,7 +16,7 @@ use tonic::{Request, Response};
 use super::{Reply, caller, split};
 
 /// gRPC service `Cluster`.
-pub struct ClusterService {
+pub(crate) struct ClusterService {
     pub(crate) local: Arc<Local>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) membership: Arc<Membership>,

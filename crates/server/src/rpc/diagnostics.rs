@@ -120,7 +120,7 @@ fn listener(url: &Url, tls: Option<&TlsConfig>) -> Listener {
 
 #[cfg(feature = "tls")]
 fn certificates(configs: &[TlsConfig]) -> Vec<CertificateFile> {
-    let file = |(path, expires): (std::path::PathBuf, Option<std::time::SystemTime>)| CertificateFile {
+    let file = |(path, expires): (PathBuf, Option<std::time::SystemTime>)| CertificateFile {
         path: path.display().to_string(),
         expires_unix_ms: expires
             .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok())

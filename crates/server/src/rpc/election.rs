@@ -12,7 +12,7 @@ use super::{Replies, Reply};
 use crate::coordination::{Coordination, Holder};
 
 /// gRPC service `Election`.
-pub struct ElectionService(pub(crate) Coordination);
+pub(crate) struct ElectionService(pub(crate) Coordination);
 
 #[tonic::async_trait]
 impl Election for ElectionService {

@@ -47,7 +47,6 @@ pub(crate) struct Call<'a> {
     view: &'a View,
     timeline: &'a Timeline<'a>,
     header: Option<ResponseHeader>,
-    compacted: Revision,
     now_unix_ms: u64,
 }
 
@@ -108,13 +107,9 @@ impl HistoryService {
         let history = self.history.clone();
         let read = move |_: &_| {
             let header = Some(local.header(view.revision()));
-            let compacted = view.compacted().unwrap_or_default();
             let now_unix_ms = (local.environment.wall_unix_ms)();
-            let history = &*history;
-            let caller = &caller;
-            let view = &view;
-            history.with_timeline(view, |timeline| {
-                request.read(&Call { history, caller, view, timeline, header, compacted, now_unix_ms })
+            history.with_timeline(&view, |timeline| {
+                request.read(&Call { history: &history, caller: &caller, view: &view, timeline, header, now_unix_ms })
             })
         };
         let message = self.reads.admission().run(RESERVED_BYTES, read).await?.map_err(status)?;
@@ -175,7 +170,7 @@ impl HistoryRequest for pb::ResolveRequest {
             at: call.resolve(self.at)?.1,
             oldest: stamp(call.timeline.oldest()?),
             newest: call.resolve(None)?.1,
-            compact_revision: call.compacted.get(),
+            compact_revision: call.view.compacted().map_or(0, Revision::get),
             now_unix_ms: call.now_unix_ms,
         })
     }

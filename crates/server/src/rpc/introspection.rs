@@ -37,7 +37,7 @@ use crate::watchers::{self, Query};
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// gRPC service `Introspection`.
-pub struct IntrospectionService {
+pub(crate) struct IntrospectionService {
     local: Arc<Local>,
     reads: Arc<Reads>,
     writes: Arc<Writes>,

@@ -27,7 +27,7 @@ use super::{Replies, Reply, caller, split};
 
 /// gRPC service `Lease`.
 #[derive(Clone)]
-pub struct LeaseService {
+pub(crate) struct LeaseService {
     pub(crate) local: Arc<Local>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) leases: Arc<Leases>,

@@ -8,7 +8,7 @@ use super::Reply;
 use crate::coordination::Coordination;
 
 /// gRPC service `Lock`.
-pub struct LockService(pub(crate) Coordination);
+pub(crate) struct LockService(pub(crate) Coordination);
 
 #[tonic::async_trait]
 impl Lock for LockService {

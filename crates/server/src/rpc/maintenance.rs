@@ -26,7 +26,7 @@ use super::{Replies, Reply, split};
 use crate::version;
 
 /// gRPC service `Maintenance`.
-pub struct MaintenanceService {
+pub(crate) struct MaintenanceService {
     pub(crate) local: Arc<Local>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) writes: Arc<Writes>,

@@ -15,13 +15,13 @@ use stentor_kv_watch::caller;
 use stentor_state::Caller;
 use tonic::{Request, Response, Status};
 
-pub use auth::AuthService;
-pub use cluster::ClusterService;
-pub use election::ElectionService;
-pub use introspection::IntrospectionService;
-pub use lease::LeaseService;
-pub use lock::LockService;
-pub use maintenance::MaintenanceService;
+pub(crate) use auth::AuthService;
+pub(crate) use cluster::ClusterService;
+pub(crate) use election::ElectionService;
+pub(crate) use introspection::IntrospectionService;
+pub(crate) use lease::LeaseService;
+pub(crate) use lock::LockService;
+pub(crate) use maintenance::MaintenanceService;
 
 /// Result of a call.
 type Reply<T> = Result<Response<T>, Status>;

@@ -9,7 +9,6 @@ use tonic::async_trait;
 
 use super::{Failure, Host};
 use crate::config::Config;
-use crate::member::MemberError;
 
 /// The data of a member during one run.
 #[async_trait]
@@ -85,15 +84,6 @@ pub(super) fn of(config: &Config, disks: &Disks) -> Result<Box<dyn Data>, Failur
     }
 }
 
-/// Returns the configuration with the place of the data, which is a subdirectory if a relay has created it.
-pub(super) fn locate(config: Config) -> Result<Config, Failure> {
-    #[cfg(feature = "rocksdb")]
-    if !config.node.is_in_memory && config.journal.is_none() {
-        return Ok(crate::data_dir::copy::locate_data(&config)?.into_owned());
-    }
-    Ok(config)
-}
-
 /// Data on disks in memory.
 pub(super) struct Memory<'a> {
     disks: Disks,
@@ -152,8 +142,7 @@ impl Data for Memory<'_> {
             );
         }
         // The store may be the part that belongs to another cluster.
-        let is_foreign =
-            matches!(damage, Failure::Member(MemberError::Node(StartError::Damaged(Damage::LogOfAnother))));
+        let is_foreign = matches!(damage, Failure::Member(StartError::Damaged(Damage::LogOfAnother)));
         let mut remembered = self.remembered.clone().filter(|_| !is_foreign).unwrap_or_default();
         remembered.log = remembered.log.filter(|_| damage.spares_log());
         let joined = stentor_node::rejoin(&config.node, dialer, &remembered).await;

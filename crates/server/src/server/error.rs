@@ -11,9 +11,8 @@ use stentor_relay::CopyError;
 use super::tls::TlsError;
 use crate::config::ConfigError;
 #[cfg(feature = "rocksdb")]
-use crate::data_dir::{DataDirError, copy::CopyDirError};
+use crate::data_dir::DataDirError;
 use crate::descriptors;
-use crate::member::MemberError;
 
 /// Reason why a [`Server`](crate::Server) could not start or has stopped. The message says what to do, in terms of the
 /// flags of the program `stentor`.
@@ -52,18 +51,13 @@ impl Error {
             #[cfg(feature = "rocksdb")]
             Failure::DataDir(DataDirError::InUse { .. }) => ErrorKind::InUse,
             #[cfg(feature = "rocksdb")]
-            Failure::DataDir(error) | Failure::CopyDir(CopyDirError::DataDir(error))
-                if matches!(
-                    error,
-                    DataDirError::OfStore { .. }
-                        | DataDirError::OfEtcd { .. }
-                        | DataDirError::OfJournal { .. }
-                        | DataDirError::OfRaft { .. }
-                        | DataDirError::RestoreIntoJournal { .. }
-                ) =>
-            {
-                ErrorKind::Settings
-            }
+            Failure::DataDir(
+                DataDirError::OfStore { .. }
+                | DataDirError::OfEtcd { .. }
+                | DataDirError::OfJournal { .. }
+                | DataDirError::OfRaft { .. }
+                | DataDirError::RestoreIntoJournal { .. },
+            ) => ErrorKind::Settings,
             failure if matches!(failure.of_journal(), Some(JournalError::Database(_))) => ErrorKind::Settings,
             Failure::Join(_) => ErrorKind::Join,
             Failure::Removed => ErrorKind::Removed,
@@ -96,16 +90,13 @@ pub(crate) enum Failure {
     #[cfg(feature = "rocksdb")]
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    #[cfg(feature = "rocksdb")]
-    #[error(transparent)]
-    CopyDir(#[from] CopyDirError),
     /// A disk in memory can't be opened.
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error(transparent)]
     Join(#[from] JoinError),
     #[error(transparent)]
-    Member(#[from] MemberError),
+    Member(#[from] StartError),
     #[error(transparent)]
     Check(#[from] InitialCheckError),
     #[error(transparent)]
@@ -176,7 +167,7 @@ impl Failure {
             #[cfg(feature = "rocksdb")]
             Failure::DataDir(error) => error.is_damage(),
             Failure::Check(InitialCheckError::Store(error)) => error.is_damage(),
-            Failure::Member(MemberError::Node(StartError::Damaged(_))) | Failure::Join(JoinError::Damaged(_)) => true,
+            Failure::Member(StartError::Damaged(_)) | Failure::Join(JoinError::Damaged(_)) => true,
             Failure::Damaged(_) => true,
             _ => false,
         }
@@ -193,7 +184,7 @@ impl Failure {
             #[cfg(feature = "rocksdb")]
             Failure::DataDir(error) => error.is_of_store(),
             Failure::Check(InitialCheckError::Store(_)) => true,
-            Failure::Member(MemberError::Node(StartError::Damaged(damage))) => is_of_store(damage),
+            Failure::Member(StartError::Damaged(damage)) => is_of_store(damage),
             Failure::Damaged(halt) => halt.damage().as_ref().is_some_and(is_of_store),
             _ => false,
         }

@@ -11,7 +11,7 @@ use super::data::Data;
 use super::introduce::report_waiting;
 use super::{Failure, Host};
 use crate::config::{Config, JournalConfig};
-use crate::member::{MemberError, Origin};
+use crate::member::Origin;
 
 /// Maximum number of damaged caches that one server replaces. After that, the operator must check the disk.
 const MAX_REPLACED: usize = 3;
@@ -39,7 +39,7 @@ pub(super) async fn open(
     let attaching = attach(storage, journal.database(), &config.node, environment);
     let attached = tokio::select! {
         biased;
-        attached = attaching => attached.map_err(MemberError::Node)?,
+        attached = attaching => attached?,
         never = report_waiting(config, host) => match never {},
     };
     Ok(Origin::Journal { attached: Box::new(attached), received })
@@ -49,8 +49,8 @@ impl Failure {
     /// Returns what is wrong with the journal, if that has ended the member or kept it from starting.
     pub(super) fn of_journal(&self) -> Option<&JournalError> {
         match self {
-            Failure::Member(MemberError::Node(StartError::Journal(error))) | Failure::Journal(error) => Some(error),
-            Failure::Member(MemberError::Node(StartError::Halted(Halt::Journal(error)))) => Some(error),
+            Failure::Member(StartError::Journal(error)) | Failure::Journal(error) => Some(error),
+            Failure::Member(StartError::Halted(Halt::Journal(error))) => Some(error),
             _ => None,
         }
     }

@@ -45,7 +45,7 @@ pub(crate) use self::error::Failure;
 pub use self::error::{Error, ErrorKind};
 use crate::config::Config;
 #[cfg(feature = "rocksdb")]
-use crate::data_dir::Temporary;
+use crate::data_dir::{Temporary, copy};
 
 /// The endpoint that clients in this process show in their errors. It is never resolved.
 const ENDPOINT: &str = "in-process:2379";
@@ -294,12 +294,16 @@ impl Host {
 }
 
 /// Provides the place for the member's data, and runs it there.
-fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
-    let config = data::locate(config)?;
+#[cfg_attr(not(feature = "rocksdb"), expect(unused_mut))]
+fn supervise(mut config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
+    #[cfg(feature = "rocksdb")]
+    if !config.node.is_in_memory && config.journal.is_none() {
+        copy::locate_data(&mut config)?;
+    }
     #[cfg(feature = "rocksdb")]
     if let Some(journal) = config.journal.as_ref().filter(|_| config.has_temporary_cache()) {
         let temporary = Temporary::open(&config.data_dir, &journal.key())?;
-        let path = temporary.path().to_path_buf();
+        let path = temporary.path.clone();
         let ended = keep_running(Config { data_dir: path.clone(), wal_dir: path.clone(), ..config }, host, threads);
         let is_needed = match host.has_served.load(Ordering::Relaxed) {
             true => ended.as_ref().is_err_and(Failure::is_loss) || host.lacks_database.load(Ordering::Relaxed),

@@ -16,7 +16,7 @@ use super::sockets::{ClientSockets, attach};
 use super::start::{Started, start};
 use super::{Failure, Host, Lifecycle, tls};
 use crate::config::Config;
-use crate::member::{Member, MemberError};
+use crate::member::Member;
 use crate::relay;
 
 /// Maximum time for a leader to hand over before it stops. Otherwise the followers wait for an election timeout.
@@ -36,7 +36,7 @@ pub(super) fn run<'a>(
             // If the member can't be repaired, that is reported even during a shutdown.
             biased;
             started = start(config, data, environment, host, damage) => match started {
-                Err(Failure::Member(MemberError::Node(StartError::Stopped))) => return Ok(()),
+                Err(Failure::Member(StartError::Stopped)) => return Ok(()),
                 started => started?,
             },
             () = host.stop.cancelled() => return Ok(()),

@@ -18,7 +18,7 @@ use crate::audit::AuditLog;
 use crate::config::{Config, InitialClusterState, JournalConfig};
 use crate::descriptors::Connections;
 use crate::instance::Instance;
-use crate::member::{MemberError, Origin};
+use crate::member::Origin;
 use crate::metrics::Metrics;
 use crate::relay;
 
@@ -53,7 +53,7 @@ impl Instance {
             let mut data = Memory::new(disks.clone(), adapt);
             let host = Host::default();
             config.clear_listen_urls();
-            let damage = damage.map(|damage| MemberError::Node(StartError::Damaged(damage)).into());
+            let damage = damage.map(|damage| StartError::Damaged(damage).into());
             Ok(start(&mut config, &mut data, environment, &host, damage).await?.instance)
         })
     }
@@ -105,13 +105,13 @@ pub(super) async fn start(
     }
 }
 
-/// Starts a member on its data as it is. `rejoined` is the result of a repair.
+/// Starts a member on its data as it is. `joined` is the result of a repair.
 async fn attempt(
     config: &mut Config,
     data: &mut dyn Data,
     environment: &Environment,
     host: &Host,
-    rejoined: Option<Joined>,
+    mut joined: Option<Joined>,
 ) -> Result<Started, Failure> {
     let metrics = Metrics::new(config.metrics);
     let audit_log = open_audit_log(config, host, &metrics)?;
@@ -130,7 +130,6 @@ async fn attempt(
     let peer_tls = tls::for_peers(config, host)?;
 
     let dialer = &environment.dialer;
-    let mut joined = rejoined;
     let mut is_new = joined.is_none() && data.is_new(config)?;
     // The other members are asked first, so that a refused start leaves no files behind. Only they can tell a new
     // member from one that has lost its disk, and that could vote twice in a term if it started as new.

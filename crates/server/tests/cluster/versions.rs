@@ -7,7 +7,6 @@ use stentor_mvcc::engine::{Batch, Durability, Family};
 use stentor_node::{Disks, Halt, StartError};
 use stentor_server::config::Config;
 use stentor_server::instance::Instance;
-use stentor_server::member::MemberError;
 use stentor_state::version::SUPPORTED;
 use tonic::Code;
 
@@ -29,9 +28,7 @@ fn assert_too_new(disks: &Disks, detail: &str) {
     let config = Config::from_flags(&[]).unwrap();
     let refusal = Instance::new(disks.storage().unwrap(), &config, Setup::new(&[]).environment()).err().unwrap();
     disks.close();
-    let (MemberError::Node(StartError::Store(error)) | MemberError::Node(StartError::Halted(Halt::Store(error)))) =
-        &refusal
-    else {
+    let (StartError::Store(error) | StartError::Halted(Halt::Store(error))) = &refusal else {
         panic!("{refusal}");
     };
     assert!(matches!(error, Error::TooNew { .. }) && error.to_string().contains(detail), "{error}");

@@ -21,12 +21,11 @@ use stentor_proto::storagepb::{Identity, MemberRecord};
 use stentor_raft::log::{self, Durability, Entry, EntryKind, HardState, Log, Reading};
 use stentor_server::config::Config;
 use stentor_server::instance::Instance;
-use stentor_server::member::MemberError;
 use tokio::time::Instant;
 
 use crate::harness::{Setup, TestMember, put, refused, until};
 
-fn start(storage: Storage) -> Result<Instance, MemberError> {
+fn start(storage: Storage) -> Result<Instance, StartError> {
     Instance::new(storage, &Config::from_flags(&[]).unwrap(), Setup::new(&[]).environment())
 }
 
@@ -34,8 +33,7 @@ fn start(storage: Storage) -> Result<Instance, MemberError> {
 fn refusal(disks: &Disks) -> StartError {
     match start(disks.storage().unwrap()) {
         Ok(_) => panic!("it starts"),
-        Err(MemberError::Node(error)) => error,
-        Err(other) => panic!("{other}"),
+        Err(error) => error,
     }
 }
 

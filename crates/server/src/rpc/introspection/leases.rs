@@ -89,8 +89,8 @@ pub(super) fn queues(view: &View, caller: &Caller, request: &QueuesRequest) -> R
         }
         let (queue, work) = work::measure(|| queue(view, name));
         let queue = queue?;
-        bytes = bytes + queue.encoded_len();
-        done = done + work;
+        bytes += queue.encoded_len();
+        done += work;
         page.queues.push(queue);
     }
     Ok(page)

@@ -1,8 +1,6 @@
 //! JSON that a client posts to the gateway.
 
-use std::convert::Infallible;
-use std::future::{Ready, ready};
-use std::task::{Context, Poll};
+use std::future::ready;
 
 use axum::body::Body;
 use futures::FutureExt as _;
@@ -11,7 +9,8 @@ use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use prost::Message;
 use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, WatchRequest};
-use tower::Service;
+use stentor_server::gateway::GrpcService;
+use tower::Service as _;
 
 use crate::{Outcome, Target};
 
@@ -38,16 +37,8 @@ struct Checks {
     answer: Vec<u8>,
 }
 
-impl Service<Request<Body>> for Checks {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Ready<Result<Response<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+impl GrpcService for Checks {
+    fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         let Some(Ok(body)) = request.into_body().collect().now_or_never() else { unreachable!("the body is complete") };
         let mut messages = &body.to_bytes()[..];
         while let Some(([0, length @ ..], rest)) = messages.split_first_chunk::<5>() {
@@ -61,12 +52,10 @@ impl Service<Request<Body>> for Checks {
         let answer = [&[0][..], &(self.answer.len() as u32).to_be_bytes(), &self.answer].concat();
         let trailers = http::HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), 0.into())]);
         let body = Body::new(http_body_util::Full::from(answer).with_trailers(ready(Some(Ok(trailers)))));
-        ready(Ok(Response::new(body)))
+        ready(Response::new(body)).boxed()
     }
-}
 
-impl hyper::rt::Executor<BoxFuture<'static, ()>> for Checks {
-    fn execute(&self, _: BoxFuture<'static, ()>) {}
+    fn spawn(&self, _: BoxFuture<'static, ()>) {}
 }
 
 fn decode(bytes: &[u8]) -> Outcome {
