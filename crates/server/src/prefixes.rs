@@ -8,11 +8,11 @@ use stentor_mvcc::history::{Breakdown, Error, Precision, usage};
 use stentor_node::Local;
 use stentor_proto::Revision;
 use stentor_proto::peerpb::WatchedRanges;
+use stentor_watch::Hub;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::metrics::Metrics;
-use crate::watchers::{OpenStream as _, Streams};
 
 /// Pause after a measurement, as a multiple of its duration. Measuring then takes at most 0.5 % of a CPU.
 const PAUSE_FACTOR: u32 = 200;
@@ -42,9 +42,9 @@ pub(crate) struct Measurement {
 }
 
 /// Counts the watchers of this member below a prefix. Blocks.
-pub(crate) fn watched(local: &Local, streams: &impl Streams, prefix: &[u8]) -> WatchedRanges {
+pub(crate) fn watched(local: &Local, hub: &Hub, prefix: &[u8]) -> WatchedRanges {
     stentor_mvcc::history::watched(&local.view(), prefix, |visit| {
-        for stream in streams.streams() {
+        for stream in hub.streams() {
             stream.watchers(&mut |watcher| visit(&watcher.range));
         }
     })
@@ -72,9 +72,9 @@ pub(crate) fn measure(
 }
 
 /// Updates the metrics of the largest prefixes below `prefix`. Never returns. Blocks its thread while it measures.
-pub(crate) async fn export(local: Arc<Local>, streams: Arc<impl Streams>, prefix: String, metrics: Metrics) {
+pub(crate) async fn export(local: Arc<Local>, hub: Arc<Hub>, prefix: String, metrics: Metrics) {
     loop {
-        let watched = [watched(&local, &*streams, prefix.as_bytes())];
+        let watched = [watched(&local, &hub, prefix.as_bytes())];
         let pause = match measure(&local, prefix.as_bytes(), Precision::Sampled, &watched) {
             Ok(Measurement { breakdown: Breakdown { mut rows, .. }, pause, .. }) => {
                 // Single keys come and go, and each one would be a new time series.

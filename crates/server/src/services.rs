@@ -26,9 +26,7 @@ use crate::coordination::Coordination;
 use crate::metrics::Metrics;
 use crate::rpc::diagnostics::Diagnostics;
 use crate::rpc::history::HistoryService;
-use crate::rpc::{
-    AuthService, ClusterService, ElectionService, IntrospectionService, LeaseService, LockService, MaintenanceService,
-};
+use crate::rpc::{AuthService, ClusterService, IntrospectionService, LeaseService, MaintenanceService};
 
 /// Returns the routes of all services, and a handle to set the status of the health service.
 pub(crate) fn routes(
@@ -82,8 +80,8 @@ pub(crate) fn routes(
         .add_service(limited!(ClusterServer, cluster))
         .add_service(limited!(MaintenanceServer, maintenance))
         .add_service(limited!(AuthServer, auth))
-        .add_service(limited!(LockServer, LockService(coordination.clone())))
-        .add_service(limited!(ElectionServer, ElectionService(coordination)))
+        .add_service(limited!(LockServer, coordination.clone()))
+        .add_service(limited!(ElectionServer, coordination))
         .add_service(v1)
         .add_service(v1alpha);
     let generated = routes.into_axum_router().layer(map_response(hold_share));

@@ -1,69 +1,73 @@
+//! Election service: candidates queue for leadership, and observers learn of each leader.
+
 use async_stream::try_stream;
-use bytes::Bytes;
-use futures::Stream;
 use stentor_mvcc::LeaseId;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::mvccpb::event::EventType;
-use stentor_proto::v3electionpb::LeaderKey;
+use stentor_proto::v3electionpb::election_server::Election;
+use stentor_proto::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
+    ResignRequest, ResignResponse,
+};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
+use tonic::{Request, Response};
 
 use super::queue::Queue;
 use super::store::{self, Store};
 use super::{Coordination, Error, Holder};
+use crate::rpc::{Replies, Reply};
 
-/// A leader, and the revision at which it led with this value.
-pub(crate) type Leader = (KeyValue, Revision);
-
-impl Coordination {
-    /// Waits until the candidate leads the election `name`. Otherwise like [`Coordination::lock`]. If the lease already
-    /// has a candidate, this one takes its place and changes the value.
-    ///
-    /// # Errors
-    /// Returns [`Error::NotLeader`] if the key is deleted while it waits.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the candidate leaves the election.
-    pub(crate) async fn campaign(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Holder, Error> {
-        self.acquire(name, lease, value).await?.ok_or(Error::NotLeader)
+#[tonic::async_trait]
+impl Election for Coordination {
+    /// Waits until the candidate leads. If its lease already has a candidate, this one takes its place and changes the
+    /// value.
+    async fn campaign(&self, request: Request<CampaignRequest>) -> Reply<CampaignResponse> {
+        let (store, CampaignRequest { name, lease, value }) = self.split(request);
+        let Holder { key, created, lease, seen } =
+            self.acquire(&store, &name, lease, value).await?.ok_or(Error::NotLeader)?;
+        let leader = Some(LeaderKey { name, key, rev: created.get(), lease: lease.get() });
+        Ok(Response::new(CampaignResponse { header: store.header(seen), leader }))
     }
 
-    /// Returns the leader of an election.
-    ///
-    /// # Errors
-    /// Returns [`Error::NoLeader`] if there is no candidate.
-    pub(crate) async fn leader(&self, name: &[u8]) -> Result<Leader, Error> {
-        let keys = self.store.read(Queue::named(name).keys()).await?;
+    async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
+        let (store, LeaderRequest { name }) = self.split(request);
+        let keys = store.read(Queue::named(&name).keys()).await?;
         let revision = keys.revision();
-        let oldest = self.store.search(keys, move |keys| keys.oldest_at(revision)).await??;
-        Ok((oldest.ok_or(Error::NoLeader)?, revision))
+        let oldest = store.search(keys, move |keys| keys.oldest_at(revision)).await?.map_err(Error::Read)?;
+        Ok(Response::new(LeaderResponse { header: store.header(revision), kv: Some(oldest.ok_or(Error::NoLeader)?) }))
     }
 
-    /// Changes the value of a leader, and returns the revision of the change.
-    ///
-    /// # Errors
-    /// Returns [`Error::NotLeader`] if its key is gone.
-    pub(crate) async fn proclaim(&self, leader: Option<LeaderKey>, value: Bytes) -> Result<Revision, Error> {
+    /// Changes the value of a leader. Fails if its key is gone.
+    async fn proclaim(&self, request: Request<ProclaimRequest>) -> Reply<ProclaimResponse> {
+        let (store, ProclaimRequest { leader, value }) = self.split(request);
         let LeaderKey { key, rev, lease, .. } = leader.ok_or(Error::LeaderMissing)?;
         let put = store::put(&key, value, LeaseId::new(lease));
-        let proclaimed = self.store.write(Some(store::created_at(&key, revision(rev))), put).await?;
-        if proclaimed.succeeded { Ok(proclaimed.revision) } else { Err(Error::NotLeader) }
+        let proclaimed = store.write(Some(store::created_at(&key, revision(rev))), put).await?;
+        if !proclaimed.succeeded {
+            return Err(Error::NotLeader.into());
+        }
+        Ok(Response::new(ProclaimResponse { header: store.header(proclaimed.revision) }))
     }
 
-    /// Deletes the key of a leader, and returns the revision of the store afterwards. Succeeds if the key is gone.
-    pub(crate) async fn resign(&self, leader: Option<LeaderKey>) -> Result<Revision, Error> {
+    /// Deletes the key of a leader. Succeeds if it is gone.
+    async fn resign(&self, request: Request<ResignRequest>) -> Reply<ResignResponse> {
+        let (store, ResignRequest { leader }) = self.split(request);
         let LeaderKey { key, rev, .. } = leader.ok_or(Error::LeaderMissing)?;
         let is_same = store::created_at(&key, revision(rev));
-        Ok(self.store.write(Some(is_same), store::delete(key)).await?.revision)
+        let deleted = store.write(Some(is_same), store::delete(key)).await?;
+        Ok(Response::new(ResignResponse { header: store.header(deleted.revision) }))
     }
+
+    type ObserveStream = Replies<LeaderResponse>;
 
     /// Returns the current leader, and then each proclamation and each new leader, in order. Waits while there is none.
     ///
     /// A slow observer misses nothing unless history is compacted. It then continues with the current leader.
-    pub(crate) fn observe(&self, name: &[u8]) -> impl Stream<Item = Result<Leader, Error>> + Send + use<> {
-        let store = self.store.clone();
-        let queue = Queue::named(name);
-        try_stream! {
+    async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
+        let (store, LeaderRequest { name }) = self.split(request);
+        let queue = Queue::named(&name);
+        let leaders = try_stream! {
             let mut ended_at = None;
             let mut last = None;
             loop {
@@ -73,7 +77,7 @@ impl Coordination {
                 let version = Some((leader.key.clone(), leader.mod_revision));
                 if version != last {
                     last = version;
-                    yield (leader, at);
+                    yield LeaderResponse { header: store.header(at), kv: Some(leader) };
                 }
                 let mut changes = store.changes(&[&key], at, None);
                 'leads: while let Some(events) = changes.next().await {
@@ -86,17 +90,18 @@ impl Coordination {
                             break 'leads;
                         }
                         last = Some((leader.key.clone(), leader.mod_revision));
-                        yield (leader, at);
+                        yield LeaderResponse { header: store.header(at), kv: Some(leader) };
                     }
                 }
             }
-        }
+        };
+        Ok(Response::new(Box::pin(leaders)))
     }
 }
 
 /// Returns the leader at revision `at`, or the next one if there was none. Without a revision, or if it is compacted,
 /// begins with the current one.
-async fn find_leader(store: &Store, queue: &Queue, mut at: Option<Revision>) -> Result<Leader, Error> {
+async fn find_leader(store: &Store, queue: &Queue, mut at: Option<Revision>) -> Result<(KeyValue, Revision), Error> {
     loop {
         // The revision is that of an event, so this member has applied it and needn't ask the others.
         let keys = if at.is_some() { store.applied(queue.keys())? } else { store.read_patiently(queue.keys()).await? };

@@ -1,4 +1,4 @@
-//! Locks and elections, for the gRPC services of the same names.
+//! The gRPC services Lock and Election.
 //!
 //! Both are queues of keys: each caller has a key `NAME/LEASE`, attached to its lease, and the oldest key holds the
 //! lock or leads. This is the layout of etcd's own clients, so all of them can wait in the same queue.
@@ -8,13 +8,14 @@
 //! | `store` | the operations on the store that everything else here consists of, on behalf of one caller |
 //! | `queue` | the names of the keys and their order |
 //! | `place` | the key of one caller: it joins a queue, waits for its turn, and leaves |
-//! | `election` | leaders: who leads, proclamations, resignation, and observers |
+//! | `lock`, `election` | the methods of the services |
 //! | `background` | tasks that outlive the call that started them |
 //!
 //! A caller waits for the deletion of the key directly before its own, so a release wakes only the next caller.
 
 mod background;
 mod election;
+mod lock;
 mod place;
 mod queue;
 mod store;
@@ -25,7 +26,6 @@ use bytes::Bytes;
 use stentor_kv_watch::caller;
 use stentor_mvcc::LeaseId;
 use stentor_node::{Node, ProposeError};
-use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::{EtcdError, Revision};
 use stentor_watch::Hub;
 use tokio_util::sync::CancellationToken;
@@ -46,19 +46,18 @@ pub(crate) struct Coordination {
 }
 
 /// A key that is the first of its queue: it holds the lock, or leads.
-#[derive(Clone, Debug)]
-pub(crate) struct Holder {
-    pub(crate) key: Bytes,
+struct Holder {
+    key: Bytes,
     /// Revision that created the key.
-    pub(crate) created: Revision,
-    pub(crate) lease: LeaseId,
+    created: Revision,
+    lease: LeaseId,
     /// A revision at which the key was the first.
-    pub(crate) seen: Revision,
+    seen: Revision,
 }
 
 /// Reason why a lock or an election refuses a call. The texts match etcd's.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+enum Error {
     /// The store refuses the operation, or can't be used at the moment.
     #[error(transparent)]
     Node(#[from] ProposeError),
@@ -123,36 +122,19 @@ impl Coordination {
         Coordination { store: Store::new(node, hub), background, stop }
     }
 
-    /// Returns the same locks and elections on behalf of the caller of a request.
-    pub(crate) fn on_behalf_of<T>(&self, request: &tonic::Request<T>) -> Coordination {
-        Coordination { store: self.store.on_behalf_of(caller(request.extensions())), ..self.clone() }
+    /// Returns the store on behalf of the caller of a request, and the message.
+    fn split<T>(&self, request: tonic::Request<T>) -> (Store, T) {
+        (self.store.on_behalf_of(caller(request.extensions())), request.into_inner())
     }
 
-    /// Returns a response header with this revision.
-    pub(crate) fn header(&self, revision: Revision) -> ResponseHeader {
-        self.store.header(revision)
-    }
-
-    /// Waits for the lock `name`, and holds it with the lease `lease`. If that is 0, grants a lease of 60 s.
-    ///
-    /// # Errors
-    /// Returns [`Error::LockLost`] if the key is deleted while it waits, for example because its lease has expired.
+    /// Joins a queue and waits until its key is the first. Returns `None` if the key is deleted before. If `lease` is 0,
+    /// grants one of 60 s.
     ///
     /// # Cancel safety
     /// If the future is dropped, the caller leaves the queue.
-    pub(crate) async fn lock(&self, name: &[u8], lease: i64) -> Result<Holder, Error> {
-        self.acquire(name, lease, Bytes::new()).await?.ok_or(Error::LockLost)
-    }
-
-    /// Deletes the key of a lock, and returns the revision of the store afterwards. Succeeds if it doesn't exist.
-    pub(crate) async fn unlock(&self, key: Bytes) -> Result<Revision, Error> {
-        Ok(self.store.write(None, store::delete(key)).await?.revision)
-    }
-
-    /// Joins a queue and waits until its key is the first. Returns `None` if the key is deleted before.
-    async fn acquire(&self, name: &[u8], lease: i64, value: Bytes) -> Result<Option<Holder>, Error> {
+    async fn acquire(&self, store: &Store, name: &[u8], lease: i64, value: Bytes) -> Result<Option<Holder>, Error> {
         let queue = Queue::named(name);
-        let place = Place::enter(self, &queue, lease, value).await?;
+        let place = Place::enter(store, &self.background, &queue, lease, value).await?;
         let turn = self.stop.run_until_cancelled(place.wait_for_turn(&queue)).await;
         match turn.unwrap_or_else(|| Err(EtcdError::Stopped.into())) {
             Ok(Some(seen)) => Ok(Some(place.keep(seen))),

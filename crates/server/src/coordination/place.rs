@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::background::Background;
 use super::queue::{Queue, predecessor};
 use super::store::{self, RETRY, Store};
-use super::{Coordination, Error, Holder};
+use super::{Error, Holder};
 
 /// TTL of the lease for a caller that has none, as in etcd.
 const TTL: Duration = Duration::from_secs(60);
@@ -54,10 +54,16 @@ impl Place {
     ///
     /// # Cancel safety
     /// If the future is dropped, the caller leaves the queue. A key that is created later is deleted again.
-    pub(super) async fn enter(with: &Coordination, queue: &Queue, lease: i64, value: Bytes) -> Result<Place, Error> {
-        let writing = Place::write(with.clone(), queue.clone(), lease, value);
+    pub(super) async fn enter(
+        store: &Store,
+        background: &Background,
+        queue: &Queue,
+        lease: i64,
+        value: Bytes,
+    ) -> Result<Place, Error> {
+        let writing = Place::write(store.clone(), background.clone(), queue.clone(), lease, value);
         // If the handle is dropped, the runtime drops the result of the task, and with it the place.
-        match timeout(with.store.time_limit(), with.background.spawn(writing)).await {
+        match timeout(store.time_limit(), background.spawn(writing)).await {
             Ok(Ok(Some(written))) => {
                 let mut place = written?;
                 place.key.owned_at = Some(place.written);
@@ -70,7 +76,8 @@ impl Place {
     }
 
     async fn write(
-        Coordination { store, background, .. }: Coordination,
+        store: Store,
+        background: Background,
         queue: Queue,
         lease: i64,
         value: Bytes,

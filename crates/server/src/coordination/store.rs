@@ -61,8 +61,8 @@ impl Store {
         Store { caller, ..self.clone() }
     }
 
-    pub(super) fn header(&self, revision: Revision) -> ResponseHeader {
-        self.local.header(revision)
+    pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        Some(self.local.header(revision))
     }
 
     /// Reads the keys of a range as this member has them, which may lag behind the cluster.

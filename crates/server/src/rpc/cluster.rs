@@ -37,11 +37,8 @@ fn all_to_wire(members: Vec<MemberRecord>) -> Vec<Member> {
 /// # Errors
 /// Returns `MemberBadURLs` if there is no URL, or if one is malformed.
 fn check_peer_urls(urls: Vec<String>) -> Result<Vec<String>, EtcdError> {
-    let parsed: Result<Vec<_>, _> = urls.iter().map(|url| Url::parse_peer(url)).collect();
-    match parsed {
-        Ok(urls) if !urls.is_empty() => Ok(urls.iter().map(ToString::to_string).collect()),
-        _ => Err(EtcdError::MemberBadURLs),
-    }
+    let parsed: Result<Vec<_>, _> = urls.iter().map(|url| Url::parse_peer(url).map(|url| url.to_string())).collect();
+    parsed.ok().filter(|urls| !urls.is_empty()).ok_or(EtcdError::MemberBadURLs)
 }
 
 #[tonic::async_trait]

@@ -1,14 +1,13 @@
 //! The gRPC services. Each one validates requests, passes them to its handles of the node, and encodes the responses.
-//! The rules of the store are implemented in other crates. The services KV and Watch are in `stentor-kv-watch`.
+//! The rules of the store are implemented in other crates. The services KV and Watch are in `stentor-kv-watch`,
+//! Lock and Election in the module `coordination`.
 
 mod auth;
 mod cluster;
 pub(crate) mod diagnostics;
-mod election;
 pub(crate) mod history;
 mod introspection;
 mod lease;
-mod lock;
 mod maintenance;
 
 use stentor_kv_watch::caller;
@@ -17,17 +16,15 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use auth::AuthService;
 pub(crate) use cluster::ClusterService;
-pub(crate) use election::ElectionService;
 pub(crate) use introspection::IntrospectionService;
 pub(crate) use lease::LeaseService;
-pub(crate) use lock::LockService;
 pub(crate) use maintenance::MaintenanceService;
 
 /// Result of a call.
-type Reply<T> = Result<Response<T>, Status>;
+pub(crate) type Reply<T> = Result<Response<T>, Status>;
 
 /// Responses of a streaming call.
-type Replies<T> = futures::stream::BoxStream<'static, Result<T, Status>>;
+pub(crate) type Replies<T> = futures::stream::BoxStream<'static, Result<T, Status>>;
 
 /// Splits a request into its caller and its message.
 fn split<T>(request: Request<T>) -> (Caller, T) {

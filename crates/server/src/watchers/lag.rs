@@ -1,7 +1,5 @@
 use stentor_proto::Revision;
-use stentor_watch::Tip;
-
-use stentor_watch::{StreamReport, WatcherReport};
+use stentor_watch::{StreamReport, Tip, WatcherReport};
 
 /// Lag of a watcher, or of the slowest watcher of a stream, relative to the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -162,10 +162,8 @@ impl Sample<'_> {
     pub(super) fn end(mut self) -> (u64, Vec<Change>) {
         let sample = self.slow.samples;
         let gone = self.slow.late.extract_if(|_, late| late.sample != sample);
-        self.changes.extend(gone.filter_map(|(_, late)| {
-            let period = late.period?;
-            Some(Change::Ended { stream: late.known, period })
-        }));
+        self.changes
+            .extend(gone.filter_map(|(_, late)| Some(Change::Ended { stream: late.known, period: late.period? })));
         (self.count, self.changes)
     }
 }
@@ -193,19 +191,17 @@ impl LaggingStream {
     }
 
     /// Derives the change to report from the slow watchers found.
-    fn judge(&mut self, found: Found, now_ms: u64) -> Option<Change> {
+    fn judge(&mut self, Found { count, worst, lag }: Found, now_ms: u64) -> Option<Change> {
         let stream = self.known.clone();
-        match (found.worst, &mut self.period) {
+        match (worst, &mut self.period) {
             (Some(worst), None) => {
-                let count = found.count;
-                let lag = found.lag;
                 self.period = Some(SlowPeriod { begun_ms: now_ms, lasted_ms: 0, count, lag });
                 Some(Change::Slow { stream, count, worst, lag })
             }
             (Some(_), Some(period)) => {
                 period.lasted_ms = now_ms - period.begun_ms;
-                period.count = period.count.max(found.count);
-                period.lag = period.lag.max(found.lag);
+                period.count = period.count.max(count);
+                period.lag = period.lag.max(lag);
                 None
             }
             (None, _) => self.period.take().map(|period| Change::Recovered { stream, period }),

@@ -47,7 +47,7 @@ impl Answers {
     }
 
     pub(super) async fn watched(self: &Arc<Self>, prefix: Bytes) -> Result<WatchedRanges, EtcdError> {
-        self.run(move |own| prefixes::watched(&own.local, &*own.hub, &prefix)).await
+        self.run(move |own| prefixes::watched(&own.local, &own.hub, &prefix)).await
     }
 
     /// Answers an encoded [`Question`] with at most [`MAX_ASK_BYTES`].
