@@ -127,8 +127,8 @@ impl Coordination {
         (self.store.on_behalf_of(caller(request.extensions())), request.into_inner())
     }
 
-    /// Joins a queue and waits until its key is the first. Returns `None` if the key is deleted before. If `lease` is 0,
-    /// grants one of 60 s.
+    /// Joins a queue and waits until its key is the first. Returns `None` if the key is deleted before. If `lease` is
+    /// 0, grants one of 60 s.
     ///
     /// # Cancel safety
     /// If the future is dropped, the caller leaves the queue.

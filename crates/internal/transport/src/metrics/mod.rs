@@ -37,15 +37,31 @@ impl Metrics {
     /// Registers the metrics. Only calls of `methods` are counted, so that clients can't create time series. The
     /// duration of unary calls is measured unless they are slow by design, that of streams only if `measures_streams`.
     pub fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Metrics {
-        Metrics { grpc: GrpcMetrics::new(registry, methods, measures_streams), connections: ConnectionMetrics::new(registry),
-open_connections: registry.add("stentor_client_connections", "Number of open client connections"),
-budget: BudgetMetrics {
-response_bytes: registry.add("stentor_unsent_answer_bytes", "Bytes of memory used by responses and events until the clients read them, limited by --max-buffer-bytes"),
-request_bytes: registry.add("stentor_unfinished_request_bytes", "Bytes of memory used by requests until they are answered, limited by --max-buffer-bytes"),
-closed: registry.add("stentor_connections_closed_for_memory", "Number of connections that were closed because they held the most of --max-buffer-bytes"),
-},
-certificate_expiry: registry.add("stentor_certificate_expiry_timestamp_seconds", "Time at which the first certificate in a file expires, in Unix seconds"),
-}
+        let budget = BudgetMetrics {
+            response_bytes: registry.add(
+                "stentor_unsent_answer_bytes",
+                "Bytes of memory used by responses and events until the clients read them, limited by \
+                 --max-buffer-bytes",
+            ),
+            request_bytes: registry.add(
+                "stentor_unfinished_request_bytes",
+                "Bytes of memory used by requests until they are answered, limited by --max-buffer-bytes",
+            ),
+            closed: registry.add(
+                "stentor_connections_closed_for_memory",
+                "Number of connections that were closed because they held the most of --max-buffer-bytes",
+            ),
+        };
+        Metrics {
+            grpc: GrpcMetrics::new(registry, methods, measures_streams),
+            connections: ConnectionMetrics::new(registry),
+            open_connections: registry.add("stentor_client_connections", "Number of open client connections"),
+            budget,
+            certificate_expiry: registry.add(
+                "stentor_certificate_expiry_timestamp_seconds",
+                "Time at which the first certificate in a file expires, in Unix seconds",
+            ),
+        }
     }
 
     /// Publishes when the first certificate in a file expires, in Unix seconds.
