@@ -1,15 +1,13 @@
 //! A member of a cluster with its services and health checks, which any listener can serve.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-use stentor_state::{AlarmKind, View};
-
 use axum::Router;
 use axum::body::Body;
 use axum::response::{IntoResponse, Redirect};
 use axum::routing::{any, get};
 use futures::future::{BoxFuture, FutureExt};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use stentor_kv_watch::{WatchService, interceptor, wake_streams};
 use stentor_node::journal::Attached;
 use stentor_node::{
@@ -18,6 +16,7 @@ use stentor_node::{
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_relay::requests::Requests;
+use stentor_state::{AlarmKind, View};
 use stentor_transport::{App, BrowserRules, ClientId, Interceptor, LocalGrpc};
 use stentor_watch::Hub;
 use tokio::sync::watch;
@@ -33,7 +32,7 @@ use crate::http::{self, Probe};
 use crate::metrics::Metrics;
 use crate::snapshots::Scheduler;
 use crate::watchers::Sampler;
-use crate::{prefixes, services};
+use crate::{console, gateway, prefixes, services};
 
 /// Time without writes after which /livez fails, so that a supervisor restarts the member.
 const UNABLE_TO_WRITE_TIME: Duration = Duration::from_secs(60);
@@ -65,17 +64,6 @@ fn list_members(view: &View) -> impl IntoResponse + use<> {
         })
     });
     ([(::http::header::CONTENT_TYPE, "application/json")], members.collect::<serde_json::Value>().to_string())
-}
-
-/// Reason why a member could not start.
-#[derive(Debug, thiserror::Error)]
-pub enum MemberError {
-    /// The node could not start.
-    #[error(transparent)]
-    Node(#[from] StartError),
-    /// The service descriptors for reflection are invalid, which is an error in the build.
-    #[error("invalid service descriptors: {0}")]
-    Reflection(#[from] tonic_reflection::server::Error),
 }
 
 /// The data from which a member starts.
@@ -117,7 +105,7 @@ impl Member {
         environment: Environment,
         metrics: Metrics,
         stop: &CancellationToken,
-    ) -> Result<Member, MemberError> {
+    ) -> Result<Member, StartError> {
         let of_node = metrics.node.clone();
         let (received, (node, mut running)) = match origin {
             Origin::Raft { storage, joined } => {
@@ -138,7 +126,7 @@ impl Member {
         );
         let background = Background::new(stop.clone());
         let coordination = Coordination::new(&node, hub.clone(), background.clone(), serving.clone());
-        let (routes, health) = services::routes(&node, config, &metrics, hub.clone(), watch, coordination, &serving)?;
+        let (routes, health) = services::routes(&node, config, &metrics, hub.clone(), watch, coordination, &serving);
         let sampler =
             Sampler::new(hub.clone(), config.slow_watcher_time, metrics.clone(), node.local.environment.clone());
         let workers = node.local.environment.workers;
@@ -167,9 +155,9 @@ impl Member {
         let interceptor = interceptor(&node, config.learner_serves, metrics.clients.clone());
         // The redirect is relative, so that it also works behind a proxy that adds a path.
         let with_root = |console: Router| console.route("/", get(|| async { Redirect::temporary("ui/") }));
-        let console = config.console.map(crate::console::router).map(with_root).unwrap_or_default();
+        let console = config.console.map(console::router).map(with_root).unwrap_or_default();
         let gateway = match config.serves_json {
-            true => crate::gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
+            true => gateway::router::<LocalGrpc>(config.max_message_bytes()).merge(console),
             false => Router::new(),
         };
         let peers = peer_service(node.clone(), received, stop.clone());

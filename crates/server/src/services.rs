@@ -26,14 +26,9 @@ use crate::coordination::Coordination;
 use crate::metrics::Metrics;
 use crate::rpc::diagnostics::Diagnostics;
 use crate::rpc::history::HistoryService;
-use crate::rpc::{
-    AuthService, ClusterService, ElectionService, IntrospectionService, LeaseService, LockService, MaintenanceService,
-};
+use crate::rpc::{AuthService, ClusterService, IntrospectionService, LeaseService, MaintenanceService};
 
 /// Returns the routes of all services, and a handle to set the status of the health service.
-///
-/// # Errors
-/// Returns an error if the file descriptors for reflection are invalid.
 pub(crate) fn routes(
     node: &Node,
     config: &Config,
@@ -42,12 +37,15 @@ pub(crate) fn routes(
     watch: WatchService,
     coordination: Coordination,
     stop: &CancellationToken,
-) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
+) -> (Routes, HealthReporter) {
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(FILE_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let (Ok(v1), Ok(v1alpha)) = (reflection().build_v1(), reflection().build_v1alpha()) else {
+        unreachable!("the generated service descriptors are invalid")
     };
     let limit = config.max_message_bytes();
     // The size of responses is unlimited.
@@ -82,14 +80,14 @@ pub(crate) fn routes(
         .add_service(limited!(ClusterServer, cluster))
         .add_service(limited!(MaintenanceServer, maintenance))
         .add_service(limited!(AuthServer, auth))
-        .add_service(limited!(LockServer, LockService(coordination.clone())))
-        .add_service(limited!(ElectionServer, ElectionService(coordination)))
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?);
+        .add_service(limited!(LockServer, coordination.clone()))
+        .add_service(limited!(ElectionServer, coordination))
+        .add_service(v1)
+        .add_service(v1alpha);
     let generated = routes.into_axum_router().layer(map_response(hold_share));
     let kv = KvService::new(local(), reads(), writes(), node.compactor.clone());
     let router = generated.merge(kv.routes()).merge(watch.routes());
-    Ok((Routes::from(router), reporter))
+    (Routes::from(router), reporter)
 }
 
 #[cfg(test)]
