@@ -16,9 +16,9 @@ use tokio_postgres::types::{FromSql, IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{AsyncMessage, Client, Row, Statement};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::postgres::error;
-use crate::postgres::login::{LoggedIn, Wire};
-use crate::postgres::socket::Address;
+use super::error;
+use super::login::{LoggedIn, Wire};
+use super::socket::Address;
 use crate::{DatabaseError, ErrorKind};
 
 /// The beginning of every statement. Pgpool-II then sends it to the primary, and other members recognize the session.

@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::postgres::connection::{Connection, Hints, get};
-use crate::postgres::login;
-use crate::postgres::sessions::Sessions;
-use crate::postgres::settings::{Host, Settings};
-use crate::postgres::socket::Address;
-use crate::postgres::{error, schema, statements};
+use super::connection::{Connection, Hints, get};
+use super::login;
+use super::sessions::Sessions;
+use super::settings::{Host, Settings};
+use super::socket::Address;
+use super::{error, schema, statements};
 use crate::{DatabaseError, ErrorKind};
 
 /// Time for which only the most promising addresses are tried, as in Happy Eyeballs (RFC 8305).

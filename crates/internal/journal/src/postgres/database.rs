@@ -11,11 +11,11 @@ use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
-use crate::postgres::connection::{Connection, Hints, Value, get};
-use crate::postgres::connector::{Connector, Purpose, Slot};
-use crate::postgres::sessions::Sessions;
-use crate::postgres::settings::Settings;
-use crate::postgres::{schema, statements};
+use super::connection::{Connection, Hints, Value, get};
+use super::connector::{Connector, Purpose, Slot};
+use super::sessions::Sessions;
+use super::settings::Settings;
+use super::{schema, statements};
 use crate::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Place, Presence, Reply, Snapshot};
 
 /// The second connection is closed after it wasn't used for so long.

@@ -7,9 +7,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_postgres::config::{SslMode as ClientSslMode, SslNegotiation};
 use tokio_postgres::{Client, Config};
 
-use crate::postgres::settings::{Host, Settings, SslMode};
-use crate::postgres::socket::{Address, AsItIs, Socket};
-use crate::postgres::{error, tls};
+use super::settings::{Host, Settings, SslMode};
+use super::socket::{Address, AsItIs, Socket};
+use super::{error, tls};
 use crate::{DatabaseError, ErrorKind};
 
 /// The message `SSLRequest`: its length and its code.
@@ -69,7 +69,7 @@ async fn read_files(
 ) -> Result<(Option<String>, Option<Arc<ClientConfig>>), DatabaseError> {
     let read = move || Ok((settings.password(&host)?, tls::configure(&settings.tls, &host)?));
     let files = tokio::task::spawn_blocking(read).await.map_err(|error| DatabaseError::new(ErrorKind::Other, error))?;
-    files.map_err(|error: crate::postgres::SettingsError| DatabaseError::new(ErrorKind::Refused, error))
+    files.map_err(|error: super::SettingsError| DatabaseError::new(ErrorKind::Refused, error))
 }
 
 struct Attempt<'a> {

@@ -1,9 +1,8 @@
 //! Creates and checks the tables.
 
+use super::connection::{Connection, get};
+use super::error;
 use crate::{DatabaseError, ErrorKind};
-
-use crate::postgres::connection::{Connection, get};
-use crate::postgres::error;
 
 /// Version of the tables, as in `stentor_version`.
 const VERSION: i32 = 2;

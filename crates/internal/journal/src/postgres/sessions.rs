@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::postgres::connection::{Connection, MARK, Value, get};
+use super::connection::{Connection, MARK, Value, get};
 use crate::{DatabaseError, ErrorKind};
 
 /// Time between two surveys through one connection. Each new one begins with a survey, so a member that has waited in

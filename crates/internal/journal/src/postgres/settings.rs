@@ -201,7 +201,7 @@ impl Settings {
     pub fn check_files(&self) -> Result<(), SettingsError> {
         for host in &self.hosts {
             self.password(host)?;
-            crate::postgres::tls::configure(&self.tls, host)?;
+            super::tls::configure(&self.tls, host)?;
         }
         Ok(())
     }

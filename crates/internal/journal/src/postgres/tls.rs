@@ -14,8 +14,8 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore, SignatureScheme};
 use x509_parser::certificate::X509Certificate;
 
-use crate::postgres::settings::{File, Host, SettingsError, SslMode, TlsSettings, invalid};
-use crate::postgres::socket::Socket;
+use super::settings::{File, Host, SettingsError, SslMode, TlsSettings, invalid};
+use super::socket::Socket;
 
 /// Reads the files of the settings. Returns `None` if connections to this host aren't encrypted. Blocks on the disk.
 pub(crate) fn configure(settings: &TlsSettings, host: &Host) -> Result<Option<Arc<ClientConfig>>, SettingsError> {

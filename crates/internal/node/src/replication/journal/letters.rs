@@ -149,7 +149,7 @@ async fn answer(node: &Node, journal: &Journal, requests: mpsc::Receiver<Letter>
         };
         let reply =
             Letter { sender: journal.local.id(), number, is_reply: true, payload: reply.encode_to_vec().into() };
-        // The receiver lives as long as `journal`.
+        // The receiver is in the same task.
         let _ = journal.outbox.send((sender, reply)).await;
     };
     ReceiverStream::new(requests).for_each_concurrent(MAX_REQUESTS, answer).await;
