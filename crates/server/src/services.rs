@@ -95,8 +95,7 @@ pub(crate) fn routes(
 #[cfg(test)]
 mod tests {
     use http::Request;
-    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-    use stentor_node::{Environment, Workers};
+    use stentor_node::{Disks, Environment, Workers};
     use stentor_proto::grpc::methods::METHODS;
     use tonic::body::Body;
     use tower::ServiceExt as _;
@@ -108,9 +107,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn every_method_of_the_table_has_a_route() {
         let Command::Run { config, .. } = config::load([], []).unwrap() else { panic!("no flags mean to run") };
-        let engine = Arc::new(MemoryEngine::open(&Disk::new()).unwrap());
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
-        let instance = Instance::new(engine.into(), &config, environment).unwrap();
+        let instance = Instance::new(Disks::new().storage().unwrap(), &config, environment).unwrap();
         let routes = instance.member.routes.clone();
         let is_routed = async |path: &str| {
             let request = Request::post(path).header("content-type", "application/grpc").body(Body::empty()).unwrap();

@@ -7,6 +7,7 @@ use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{Engine, EngineError, memory};
 use stentor_mvcc::history::{ArchiveDisk, MemoryDisk};
 use stentor_raft::log;
+use stentor_raft::log::memory::Clear;
 
 use crate::cluster::{self, KeptLog, Remembered};
 
@@ -63,21 +64,11 @@ pub trait Received: Send + Sync {
     fn tidy(&self);
 }
 
-/// Combines a store in memory with a log that is lost when the storage is dropped. A member refuses to start a second
-/// time on this store, since its log is missing.
-impl From<Arc<MemoryEngine>> for Storage {
-    fn from(engine: Arc<MemoryEngine>) -> Storage {
-        let received = Arc::new(Disks::new());
-        Storage { engine, log: Arc::new(log::memory::Disk::new()), received, archive: Arc::new(MemoryDisk::default()) }
-    }
-}
-
 /// Disks of a member in memory, which outlive it.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Disks {
     engine: Arc<Mutex<Engines>>,
-    /// Disk of the log.
-    pub log: log::memory::Disk,
+    log: Arc<dyn Clear>,
     /// Disk of compacted history.
     pub archive: MemoryDisk,
 }
@@ -88,6 +79,12 @@ struct Engines {
     received: Option<memory::Disk>,
 }
 
+impl Default for Disks {
+    fn default() -> Disks {
+        Disks::of(memory::Disk::new(), Arc::new(log::memory::Disk::new()))
+    }
+}
+
 impl Disks {
     /// Creates empty disks.
     pub fn new() -> Disks {
@@ -95,7 +92,7 @@ impl Disks {
     }
 
     /// Combines a disk for the store and a disk for the log.
-    pub fn of(engine: memory::Disk, log: log::memory::Disk) -> Disks {
+    pub fn of(engine: memory::Disk, log: Arc<dyn Clear>) -> Disks {
         let engines = Engines { present: engine, received: None };
         Disks { engine: Arc::new(Mutex::new(engines)), log, archive: MemoryDisk::default() }
     }
@@ -103,6 +100,11 @@ impl Disks {
     /// Returns the disk of the current store.
     pub fn engine(&self) -> memory::Disk {
         self.engine.lock().present.clone()
+    }
+
+    /// Returns the disk of a store that was received but not adopted.
+    pub fn received(&self) -> Option<memory::Disk> {
+        self.engine.lock().received.clone()
     }
 
     /// Opens the disks for a member. Only one member may use them at a time.
@@ -113,7 +115,7 @@ impl Disks {
         let engine = Arc::new(MemoryEngine::open(&self.engine())?);
         Ok(Storage {
             engine,
-            log: Arc::new(self.log.clone()),
+            log: self.log.clone(),
             received: Arc::new(self.clone()),
             archive: Arc::new(self.archive.clone()),
         })
@@ -136,33 +138,18 @@ impl Disks {
         })
     }
 
-    /// Empties these disks, and returns new ones with the former store and log. No member may be using the disks.
-    pub fn set_aside(&self) -> Disks {
+    /// Empties the disks. No member may be using them.
+    pub fn clear(&self) {
         // Removing an archive in memory can't fail.
         let _ = self.archive.remove();
-        let engine = Arc::new(Mutex::new(std::mem::take(&mut *self.engine.lock())));
-        let log = self.log.copy();
+        *self.engine.lock() = Engines::default();
         self.log.clear();
-        Disks { engine, log, archive: MemoryDisk::default() }
     }
 
     /// Simulates the end of the process. Everything written to the store is kept, and remaining tasks can't write to it
     /// any more.
     pub fn close(&self) {
         self.engine().close();
-    }
-
-    /// Simulates a power failure. Unsynced data of the store is lost, and a random part of the unsynced data of the
-    /// log.
-    #[cfg(feature = "simulation")]
-    pub fn crash(&self, random: &mut dyn FnMut() -> u64) {
-        let engines = self.engine.lock();
-        engines.present.crash();
-        if let Some(received) = &engines.received {
-            received.crash();
-        }
-        self.archive.disk().crash();
-        self.log.crash(random);
     }
 }
 
@@ -174,8 +161,7 @@ impl Received for Disks {
     }
 
     fn find(&self) -> Result<Option<Arc<dyn Engine>>, EngineError> {
-        let received = self.engine.lock().received.clone();
-        Ok(match received {
+        Ok(match self.received() {
             Some(disk) => Some(Arc::new(MemoryEngine::open(&disk)?)),
             None => None,
         })

@@ -129,7 +129,7 @@ impl Data for Memory<'_> {
 
     async fn open_cache(&mut self, _: &Config, is_damaged: bool) -> Result<Storage, Failure> {
         if is_damaged {
-            self.disks.set_aside();
+            self.disks.clear();
         }
         Ok((self.adapt)(self.disks.storage()?))
     }
@@ -159,7 +159,7 @@ impl Data for Memory<'_> {
         let joined = stentor_node::rejoin(&config.node, dialer, &remembered).await;
         let joined = joined.map_err(|cause| damage.unrepaired(format!("this member can't be repaired: {cause}")))?;
         if joined.kept_log.is_none() {
-            self.disks.set_aside();
+            self.disks.clear();
         }
         Ok(Some(joined))
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::in_process::TestCluster;
+use stentor_harness::in_process::{Disks, TestCluster};
 use stentor_harness::network::Mode;
 use stentor_mvcc::engine::memory;
-use stentor_node::{Damage, Disks};
+use stentor_node::Damage;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_raft::log::Disk as _;

@@ -1,10 +1,10 @@
 //! The cluster version during rolling upgrades.
 
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::in_process::{Setup, TestCluster};
+use stentor_harness::in_process::{Disks, Setup, TestCluster};
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Batch, Durability, Family};
-use stentor_node::{Disks, Halt, StartError};
+use stentor_node::{Halt, StartError};
 use stentor_server::config::Config;
 use stentor_server::instance::Instance;
 use stentor_server::member::MemberError;

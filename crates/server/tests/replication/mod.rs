@@ -6,11 +6,13 @@ use stentor_state::Store;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use stentor_harness::disk::FaultyDisk;
+use stentor_harness::in_process::Disks;
 use stentor_mvcc::check::MAX_NESTED_TXNS;
 use stentor_mvcc::engine::memory::{self, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::{KvHash, LogPosition, Options};
-use stentor_node::{Damage, Disks, Halt, Received, StartError, Storage};
+use stentor_node::{Damage, Halt, Received, StartError, Storage};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -282,7 +284,7 @@ async fn unreadable_log_entries_are_never_skipped() {
 const WRITES: u64 = 1_000;
 
 /// Creates the disk of a log after several writes, when all but the newest entries were deleted.
-async fn log_after_writes(flags: &[&str]) -> log::memory::Disk {
+async fn log_after_writes(flags: &[&str]) -> FaultyDisk {
     let flags = [&["--snapshot-count=100", "--snapshot-catchup-entries=50"][..], flags].concat();
     let server = TestMember::start(&flags).await;
     let begun = Instant::now();

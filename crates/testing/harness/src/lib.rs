@@ -6,6 +6,8 @@ pub mod ca;
 pub mod cluster;
 #[cfg(feature = "database")]
 pub mod database;
+#[cfg(feature = "disk")]
+pub mod disk;
 mod documents;
 #[cfg(feature = "in-process")]
 pub mod in_process;

@@ -1,10 +1,11 @@
 //! Damage to the disks of a member, by hardware or by an operator.
 
 use stentor_checks::random::Random;
+use stentor_harness::disk::FaultyDisk;
+use stentor_harness::in_process::Disks;
 use stentor_mvcc::engine::memory;
 use stentor_mvcc::engine::{Family, Read as _};
-use stentor_node::Disks;
-use stentor_raft::log::{self, Disk as _, NOTE};
+use stentor_raft::log::{Disk as _, NOTE};
 
 use crate::reached::Reached;
 
@@ -135,7 +136,7 @@ pub(crate) fn is_readable(disks: &Disks) -> bool {
 }
 
 /// Returns the name of the newest segment, and the offset of its last byte that is not zero.
-fn last_segment(log: &log::memory::Disk) -> (String, u64) {
+fn last_segment(log: &FaultyDisk) -> (String, u64) {
     let names = log.list().unwrap_or_default();
     let name = names.into_iter().filter(|name| name.ends_with(".log")).max().unwrap_or_default();
     let end = log.contents(&name).and_then(|bytes| bytes.iter().rposition(|byte| *byte != 0));

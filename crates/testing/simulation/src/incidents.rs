@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use stentor_checks::lineages::Origin;
 use stentor_checks::random::Random;
-use stentor_node::Disks;
+use stentor_harness::in_process::Disks;
 use stentor_proto::storagepb::{MemberRecord, Restore};
 use stentor_raft::log::{self, Log, LogPosition};
 use turmoil::Sim;

@@ -7,10 +7,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use stentor_checks::random::Random;
+use stentor_harness::in_process::Disks;
 use stentor_journal::Database;
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_node::journal::JournalError;
-use stentor_node::{Damage, Dialer, Disks, Environment, Halt, Node, PeerIo, Storage, Target, Workers};
+use stentor_node::{Damage, Dialer, Environment, Halt, Node, PeerIo, Storage, Target, Workers};
 use stentor_proto::storagepb::Identity;
 use stentor_server::ErrorKind;
 use stentor_server::config::Config;

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use stentor_harness::in_process::Disks;
 use stentor_mvcc::engine::{Engine, EngineError};
-use stentor_node::{Disks, Received};
+use stentor_node::Received;
 
 use crate::world::World;
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use stentor_checks::random::Random;
 use stentor_client::{Client, ClientBuilder, Endpoint};
-use stentor_node::{Disks, Node};
+use stentor_harness::in_process::Disks;
+use stentor_node::Node;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_relay::requests::Requests;

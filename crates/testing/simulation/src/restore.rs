@@ -3,10 +3,11 @@
 use std::error::Error;
 use std::sync::Arc;
 
+use stentor_harness::in_process::Disks;
 use stentor_mvcc::Options;
 use stentor_mvcc::engine::Engine as _;
 use stentor_mvcc::engine::memory::{self, MemoryEngine};
-use stentor_node::{Disks, begin_restored};
+use stentor_node::begin_restored;
 use stentor_proto::storagepb::Restore;
 use stentor_state::Store;
 use stentor_state::snapshot::{RestoreOptions, restore};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use stentor_checks::history::Pairs;
 use stentor_checks::perform::pairs;
 use stentor_checks::random::Random;
-use stentor_node::Disks;
+use stentor_harness::in_process::Disks;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::time::{sleep, timeout};

@@ -10,7 +10,8 @@ use stentor_checks::history::{Answer, History};
 use stentor_checks::lineages::{Lineages, Origin};
 use stentor_checks::log::Log;
 use stentor_checks::random::Random;
-use stentor_node::{Damage, Disks, Node};
+use stentor_harness::in_process::Disks;
+use stentor_node::{Damage, Node};
 use stentor_server::metrics::Metrics;
 use tokio::sync::Notify;
 

@@ -6,11 +6,12 @@ mod reads;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use stentor_harness::disk::FaultyDisk;
 
 use bytes::Bytes;
 
 use super::*;
-use crate::log::{self, memory};
+use crate::log;
 
 const START: LogPosition = LogPosition { term: 1, index: 1 };
 
@@ -20,7 +21,7 @@ const NOW: u64 = 0;
 /// A member that applies committed entries at once.
 struct Member {
     replica: Replica,
-    disk: memory::Disk,
+    disk: FaultyDisk,
     committed: VecDeque<Committed>,
     sent: Vec<Message>,
     installed: Vec<LogPosition>,
@@ -36,7 +37,7 @@ struct MemberOutputs<'a>(
     &'a mut VecDeque<Committed>,
     &'a mut Vec<LogPosition>,
     Vec<(u64, u64)>,
-    memory::Disk,
+    FaultyDisk,
     &'a mut Vec<(u64, u64)>,
 );
 
@@ -66,12 +67,12 @@ impl Member {
     }
 
     fn with(options: Options) -> Member {
-        let disk = memory::Disk::new();
+        let disk = FaultyDisk::new();
         let log = Log::create(Arc::new(disk.clone()), options.applied, log::Options::default()).unwrap();
         Member::of(log, disk, options)
     }
 
-    fn of(log: Log, disk: memory::Disk, options: Options) -> Member {
+    fn of(log: Log, disk: FaultyDisk, options: Options) -> Member {
         let id = options.id;
         let replica = Replica::new(log, options, Box::new(move || id)).unwrap();
         let (committed, sent, installed, answers) = (VecDeque::new(), Vec::new(), Vec::new(), Vec::new());

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use stentor_raft::log::{self, HardState, Log, LogPosition, memory};
+use stentor_harness::disk::FaultyDisk;
+use stentor_raft::log::{self, HardState, Log, LogPosition};
 use stentor_raft::{Committed, Membership, Message, Options, Outputs, RaftStatus, Replica, ReplicaError};
 
 use crate::losses::Loss;
@@ -58,7 +59,7 @@ pub(crate) enum Outcome {
 
 pub(crate) struct Member {
     pub id: u64,
-    pub disk: memory::Disk,
+    pub disk: FaultyDisk,
     log_options: log::Options,
     limits: Limits,
     pub store: Store,
@@ -114,7 +115,7 @@ pub(crate) struct Started {
 
 impl Member {
     pub(crate) fn new(id: u64, store: Store, limits: Limits, random: &mut SmallRng) -> Member {
-        let disk = memory::Disk::new();
+        let disk = FaultyDisk::new();
         let log_options = log::Options {
             segment_bytes: [4 << 10, 8 << 10, 64 << 10][random.random_range(0..3)],
             cached_bytes: [0, 600, 1 << 20][random.random_range(0..3)],
@@ -232,7 +233,7 @@ struct Collected {
     effects: Vec<Effect>,
     left: Option<u32>,
     crashed: Option<&'static str>,
-    disk: memory::Disk,
+    disk: FaultyDisk,
 }
 
 impl Collected {

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_node::{Environment, Workers};
+use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, watch_request,
 };
@@ -46,16 +45,16 @@ fn decode(bytes: &[u8]) -> Outcome {
 async fn exchange(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let failed = |e: &dyn std::fmt::Display| io::Error::other(e.to_string());
     let config = Config::from_flags(&[]).map_err(|e| failed(&e))?;
-    let disk = Disk::new();
-    store::open(&disk).and_then(|store| store::fill(&store)).map_err(|e| failed(&e))?;
-    let engine = Arc::new(MemoryEngine::open(&disk).map_err(|e| failed(&e))?);
+    let disks = Disks::new();
+    store::open(&disks.engine()).and_then(|store| store::fill(&store)).map_err(|e| failed(&e))?;
+    let storage = disks.storage().map_err(|e| failed(&e))?;
     let environment = Environment {
         wall_unix_ms: Arc::new(|| 1_790_000_000_000),
         random: Arc::new(|| 0x9e37_79b9_7f4a_7c15),
         workers: Workers::Tasks,
         ..Environment::system()
     };
-    let server = Instance::new(engine.into(), &config, environment).map_err(|e| failed(&e))?;
+    let server = Instance::new(storage, &config, environment).map_err(|e| failed(&e))?;
     let port = MemoryPort::with_buffer(PIPE_BYTES);
     server.serve_clients(port.listen());
     server.member.set_serving().await;

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use stentor_harness::disk::FaultyDisk;
 use stentor_raft::log::{
-    Durability, Entry, EntryKind, HardState, Log, LogError, LogPosition, NOTE, Options, Remains, memory, parse,
+    Disk as _, Durability, Entry, EntryKind, HardState, Log, LogError, LogPosition, NOTE, Options, Remains, parse,
 };
 
 use crate::{Outcome, Target};
@@ -24,10 +25,9 @@ fn decode(bytes: &[u8]) -> Outcome {
 
 /// Opens the log, uses it, and reopens it. The content must be the same.
 fn opened(bytes: &[u8]) -> Outcome {
-    let (disk, mut log) = match parse::open(bytes, OPTIONS) {
-        Ok((disk, Some(log))) => (disk, log),
-        Ok((_, None)) | Err(_) => return Outcome::Refused,
-    };
+    let disk = FaultyDisk::new();
+    disk.put(&parse::name_of(bytes), bytes.to_vec());
+    let Ok(Some(mut log)) = Log::open(Arc::new(disk.clone()), OPTIONS) else { return Outcome::Refused };
     let found = Content::of(&log);
     assert!(found.entries.len() <= bytes.len(), "the log has more entries than bytes");
     drop(log);
@@ -51,7 +51,7 @@ fn opened(bytes: &[u8]) -> Outcome {
 
 /// Reads what is left of the log, whether it can be opened or not. The input serves as the note of its end too.
 fn salvaged(bytes: &[u8]) {
-    let disk = memory::Disk::new();
+    let disk = FaultyDisk::new();
     disk.put("0000000000000001.log", bytes.to_vec());
     disk.put(NOTE, bytes.to_vec());
     let Ok(remains) = Remains::find(&disk, None, LogPosition::default()) else { unreachable!("memory can be read") };
@@ -61,7 +61,7 @@ fn salvaged(bytes: &[u8]) {
     }
 }
 
-fn reopened(disk: &memory::Disk) -> Log {
+fn reopened(disk: &FaultyDisk) -> Log {
     match Log::open(Arc::new(disk.clone()), OPTIONS) {
         Ok(Some(log)) => log,
         other => unreachable!("the log can't be reopened: {other:?}"),
@@ -105,10 +105,11 @@ fn samples() -> Vec<Vec<u8>> {
     let one = entry(1, 1, EntryKind::Normal, b"one");
     let two = entry(1, 2, EntryKind::Change, &[7; 100]);
     let sample = |changes: &dyn Fn(&mut Log) -> Result<(), LogError>| -> Result<Vec<u8>, LogError> {
-        let disk = memory::Disk::new();
+        let disk = FaultyDisk::new();
         let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS)?;
         changes(&mut log)?;
-        Ok(parse::segments(&disk).concat())
+        let segments = disk.list().unwrap_or_default().into_iter().filter(|name| name.ends_with(".log"));
+        Ok(segments.filter_map(|name| disk.contents(&name)).flatten().collect())
     };
     let samples = [
         sample(&|_| Ok(())),

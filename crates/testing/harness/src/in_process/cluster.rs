@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use parking_lot::Mutex;
 use stentor_mvcc::engine::Engine;
-use stentor_node::{Damage, Dialer, Disks, Environment, InitialCheckError, PeerIo, Received, Storage};
+use stentor_node::{Damage, Dialer, Environment, InitialCheckError, PeerIo, Received, Storage};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
 use stentor_server::instance::Instance;
@@ -22,7 +22,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::stall::{Stall, StallingDisk};
-use super::{Setup, TIMEOUT, TestMember, until};
+use super::{Disks, Setup, TIMEOUT, TestMember, until};
 use crate::cluster::{BoxFuture, Cluster};
 use crate::database::Service;
 use crate::network::{Mode, Network};

@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use stentor_mvcc::engine::memory::Disk;
-use stentor_node::{Disks, Environment, Workers};
+use stentor_node::{Environment, Workers};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeResponse};
-use stentor_raft::log;
 use stentor_server::audit::AuditLog;
 use stentor_server::config::Config;
 use stentor_server::instance::Instance;
@@ -21,8 +20,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
-use super::TIMEOUT;
+use super::{Disks, TIMEOUT};
 use crate::cluster::BoxFuture;
+use crate::disk::FaultyDisk;
 use crate::requests::{prefixed, put, revision};
 
 /// Options for starting a member.
@@ -173,7 +173,7 @@ impl TestMember {
     }
 
     /// Returns the disk of the log.
-    pub fn log(&self) -> &log::memory::Disk {
+    pub fn log(&self) -> &FaultyDisk {
         &self.setup.disks.log
     }
 

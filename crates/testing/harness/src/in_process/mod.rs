@@ -5,12 +5,14 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod cluster;
+mod disks;
 mod member;
 mod stall;
 
 use std::time::Duration;
 
 pub use cluster::TestCluster;
+pub use disks::Disks;
 use hyper_util::rt::TokioIo;
 pub use member::{Setup, TestMember};
 pub use stall::Stall;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use stentor_harness::disk::FaultyDisk;
 
 use super::super::files::segment_name;
 use super::super::format::{FIRST_FRAME, SECTOR};
-use super::super::{Disk as _, Durability, Entry, Log, LogError, LogPosition, NOTE, Options, Remains, memory};
+use super::super::{Disk as _, Durability, Entry, Log, LogError, LogPosition, NOTE, Options, Remains};
 use super::{ChangeGenerator, Content};
 
 /// Use small segments with few changes each. Preallocated zeros would waste time, because corrupting them has no
@@ -14,8 +15,8 @@ const OPTIONS: Options =
     Options { segment_bytes: 4 << 10, cached_bytes: 0, write_ahead_bytes: 512, keeps_purged: false };
 
 /// Creates a log with some segments, as a killed process leaves it. Returns its content too.
-fn log(seed: u64, last: Durability) -> (memory::Disk, Content) {
-    let disk = memory::Disk::new();
+fn log(seed: u64, last: Durability) -> (FaultyDisk, Content) {
+    let disk = FaultyDisk::new();
     let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
     let mut chance = ChangeGenerator::new(seed);
     let mut content = Content::default();
@@ -41,8 +42,8 @@ fn entry(term: u64, index: u64) -> Entry {
 }
 
 /// Creates a log of three segments that are all needed. Returns a copy from before each append too.
-fn three_segments(options: Options) -> (memory::Disk, Log, Vec<memory::Disk>) {
-    let disk = memory::Disk::new();
+fn three_segments(options: Options) -> (FaultyDisk, Log, Vec<FaultyDisk>) {
+    let disk = FaultyDisk::new();
     let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), options).unwrap();
     let mut copies = Vec::new();
     while log.current.number < 3 || log.end < 2_000 {
@@ -52,13 +53,13 @@ fn three_segments(options: Options) -> (memory::Disk, Log, Vec<memory::Disk>) {
     (disk, log, copies)
 }
 
-fn files(disk: &memory::Disk) -> BTreeMap<String, Vec<u8>> {
+fn files(disk: &FaultyDisk) -> BTreeMap<String, Vec<u8>> {
     let names = disk.list().unwrap().into_iter().chain([NOTE.to_owned()]);
     names.filter_map(|name| Some((name.clone(), disk.contents(&name)?))).collect()
 }
 
 /// Opens a log. If it is damaged, checks that no file has changed, and returns the name of the damaged one.
-fn open(disk: &memory::Disk) -> Result<Log, String> {
+fn open(disk: &FaultyDisk) -> Result<Log, String> {
     let before = files(disk);
     match Log::open(Arc::new(disk.clone()), OPTIONS) {
         Ok(log) => Ok(log.expect("the log was not found")),
@@ -73,7 +74,7 @@ fn open(disk: &memory::Disk) -> Result<Log, String> {
 }
 
 /// Damages a copy of a log, and checks that it is either refused or complete. Returns true if it is refused.
-fn is_refused(disk: &memory::Disk, whole: &Content, what: &str, damage: impl FnOnce(&memory::Disk) -> bool) -> bool {
+fn is_refused(disk: &FaultyDisk, whole: &Content, what: &str, damage: impl FnOnce(&FaultyDisk) -> bool) -> bool {
     let damaged = disk.copy();
     if !damage(&damaged) {
         return false;
@@ -90,7 +91,7 @@ fn flipped_bits_are_detected_or_irrelevant() {
         let mut refused = 0;
         for (name, bytes) in files(&disk) {
             for offset in 0..bytes.len() as u64 {
-                let flip = |disk: &memory::Disk| disk.flip(&name, offset, 1 << (offset % 7));
+                let flip = |disk: &FaultyDisk| disk.flip(&name, offset, 1 << (offset % 7));
                 refused += u64::from(is_refused(&disk, &whole, &format!("a flip in {name} at {offset}"), flip));
             }
         }
@@ -144,7 +145,7 @@ fn missing_older_and_foreign_segments_are_detected() {
             assert_eq!(with(bytes), Err(name.clone()));
         }
     }
-    for copy in copies.iter().chain([&memory::Disk::new()]) {
+    for copy in copies.iter().chain([&FaultyDisk::new()]) {
         let damaged = disk.copy();
         damaged.replace_directory(copy);
         open(&damaged).unwrap_err();
@@ -282,7 +283,7 @@ fn torn_appends_are_not_damage() {
     }
 }
 
-fn remains(disk: &memory::Disk, id: Option<u64>, after: LogPosition) -> Vec<Entry> {
+fn remains(disk: &FaultyDisk, id: Option<u64>, after: LogPosition) -> Vec<Entry> {
     let remains = Remains::find(disk, id, after).unwrap();
     let mut entries = Vec::new();
     while after.index + (entries.len() as u64) < remains.last().index {
@@ -318,7 +319,7 @@ fn entries_remain_up_to_the_first_damage_that_matters() {
 
 #[test]
 fn entries_of_different_leaders_are_not_joined_across_damage() {
-    let disk = memory::Disk::new();
+    let disk = FaultyDisk::new();
     let mut log = Log::create(Arc::new(disk.clone()), LogPosition::default(), OPTIONS).unwrap();
     for (term, index) in [(1, 1), (1, 2), (2, 2), (2, 3)] {
         log.append(None, &[entry(term, index)], Durability::Synced).unwrap();

@@ -1,6 +1,7 @@
 //! Tests of the complete log.
 
 mod damage;
+mod faulty;
 mod model;
 mod simple;
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use stentor_harness::disk::FaultyDisk;
 use stentor_harness::settings;
 
 use super::super::{Disk, Durability, Log, LogError, LogPosition, Options, SystemDisk, memory};
@@ -45,7 +46,7 @@ const REACHED: [&str; 26] = [
 ];
 
 struct Run {
-    disk: Option<memory::Disk>,
+    disk: Option<FaultyDisk>,
     root: Arc<dyn Disk>,
     options: Options,
     chance: ChangeGenerator,
@@ -55,7 +56,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, root: Arc<dyn Disk>, disk: Option<memory::Disk>) -> Run {
+    fn new(seed: u64, root: Arc<dyn Disk>, disk: Option<FaultyDisk>) -> Run {
         let mut chance = ChangeGenerator::new(seed);
         let options = Options {
             segment_bytes: [4 << 10, 8 << 10, 20 << 10][chance.below(3) as usize],
@@ -105,7 +106,7 @@ impl Run {
         log
     }
 
-    fn crash_disk(&mut self, disk: &memory::Disk) {
+    fn crash_disk(&mut self, disk: &FaultyDisk) {
         let chance = &mut self.chance;
         disk.crash(&mut || chance.below(u64::MAX));
     }
@@ -155,7 +156,7 @@ impl Run {
     }
 
     /// Makes opening fail at a random point, followed by another power failure.
-    fn opening_fails(&mut self, disk: &memory::Disk) {
+    fn opening_fails(&mut self, disk: &FaultyDisk) {
         while self.chance.one_in(3) {
             if self.chance.one_in(2) {
                 disk.fail_sync(self.chance.below(4), io::ErrorKind::Other);
@@ -359,12 +360,12 @@ impl Run {
 }
 
 #[test]
-fn memory_agrees_with_the_model() {
+fn faulty_disk_agrees_with_the_model() {
     let (cases, first) = (settings::count("STENTOR_CASES", 300), settings::seed(1));
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in first..first + cases {
         println!("replay with STENTOR_CASES=1 STENTOR_SEED={seed}");
-        let disk = memory::Disk::new();
+        let disk = FaultyDisk::new();
         if seed.is_multiple_of(2) {
             disk.allow_direct_writes();
         }
@@ -385,5 +386,14 @@ fn file_system_agrees_with_the_model() {
         let directory = tempfile::tempdir().unwrap();
         let disk = SystemDisk::new(directory.path().join("raft"), directory.path()).unwrap();
         Run::new(seed, Arc::new(disk), None).all();
+    }
+}
+
+#[test]
+fn memory_agrees_with_the_model() {
+    let first = settings::seed(1);
+    for seed in first..first + 20 {
+        println!("seed {seed}");
+        Run::new(seed, Arc::new(memory::Disk::new()), None).all();
     }
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use stentor_harness::disk::FaultyDisk;
 
 use super::super::{
     Disk as _, Durability, Entry, HardState, Log, LogError, LogPosition, Options, ReadError, Reading, Unavailable,
-    memory,
 };
 use super::Content;
 
@@ -20,13 +20,13 @@ fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     Entry { position: LogPosition { term, index }, data: Bytes::from(vec![index as u8; bytes]), ..Entry::default() }
 }
 
-fn created(options: Options) -> (memory::Disk, Log) {
-    let disk = memory::Disk::new();
+fn created(options: Options) -> (FaultyDisk, Log) {
+    let disk = FaultyDisk::new();
     let log = Log::create(Arc::new(disk.clone()), LogPosition::default(), options).unwrap();
     (disk, log)
 }
 
-fn opened(disk: &memory::Disk) -> Result<Option<Log>, LogError> {
+fn opened(disk: &FaultyDisk) -> Result<Option<Log>, LogError> {
     Log::open(Arc::new(disk.clone()), SMALL)
 }
 
@@ -290,9 +290,11 @@ fn a_spare_file_does_not_hide_later_appends() {
 fn newer_log_versions_are_refused() {
     let (disk, log) = created(SMALL);
     drop(log);
-    let mut segment = super::super::parse::segments(&disk).remove(0);
+    let name = super::super::files::segment_name(1);
+    let mut segment = disk.contents(&name).unwrap();
     segment[8] = 2;
-    segment = super::super::parse::with_right_checksums(&segment);
-    let refused = super::super::parse::open(&segment, SMALL).map(drop);
+    disk.put(&name, super::super::parse::with_right_checksums(&segment));
+    assert!(disk.delete(super::super::NOTE));
+    let refused = opened(&disk).map(drop);
     assert!(matches!(refused, Err(LogError::Version { found: 2, supported: 1, .. })), "{refused:?}");
 }

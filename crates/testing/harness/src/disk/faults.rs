@@ -3,12 +3,12 @@
 use std::io;
 use std::ops::Range;
 
-use super::{Content, Disk, NOTE, SECTOR, Sector, disk};
+use super::{Content, FaultyDisk, NOTE, SECTOR, Sector, log};
 
 /// Probability that a partially lost sector is torn within the sector: one in this many.
 const TORN_INSIDE: u64 = 8;
 
-impl Disk {
+impl FaultyDisk {
     /// Simulates a power failure. `random` determines which unsynced data is lost. Files that are still open can't
     /// be written any more.
     pub fn crash(&self, random: &mut dyn FnMut() -> u64) {
@@ -54,7 +54,7 @@ impl Disk {
         self.state.lock().is_full = is_full;
     }
 
-    /// Supports [`disk::File::write_through`] from now on, like a disk that is written without the page cache.
+    /// Supports [`log::File::write_through`] from now on, like a disk that is written without the page cache.
     pub fn allow_direct_writes(&self) {
         self.state.lock().is_direct = true;
     }
@@ -91,15 +91,15 @@ impl Disk {
         state.names.remove(name).is_some()
     }
 
-    /// Replaces or creates a file durably, for example with the [contents](Disk::contents) of an older copy.
+    /// Replaces or creates a file durably, for example with the [contents](FaultyDisk::contents) of an older copy.
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
         self.state.lock().put(name, bytes);
     }
 
-    /// Replaces the log's directory with that of another disk, such as an older [copy](Disk::copy). Keeps the note.
-    pub fn replace_directory(&self, other: &Disk) {
+    /// Replaces the log's directory with that of another disk, such as an older [copy](FaultyDisk::copy). Keeps the note.
+    pub fn replace_directory(&self, other: &FaultyDisk) {
         let other = other.copy();
-        let names = |disk: &Disk| disk::Disk::list(disk).unwrap_or_default();
+        let names = |disk: &FaultyDisk| log::Disk::list(disk).unwrap_or_default();
         self.state.lock().unsynced.clear();
         for name in names(self) {
             self.delete(&name);
@@ -163,10 +163,10 @@ fn below(random: &mut dyn FnMut() -> u64, end: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::disk::Disk as _;
+    use super::log::Disk as _;
     use super::*;
 
-    fn read(file: &dyn disk::File) -> Vec<u8> {
+    fn read(file: &dyn log::File) -> Vec<u8> {
         let mut bytes = vec![0; file.bytes().unwrap() as usize];
         file.read(&mut bytes, 0).unwrap();
         bytes
@@ -187,7 +187,7 @@ mod tests {
         let mut lost = 0;
         let mut torn = 0;
         for _ in 0..200 {
-            let disk = Disk::new();
+            let disk = FaultyDisk::new();
             let file = disk.create("a").unwrap();
             file.write(&[1; 4 * SECTOR], 0).unwrap();
             file.sync().unwrap();
@@ -210,7 +210,7 @@ mod tests {
         let mut random = numbers();
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..100 {
-            let disk = Disk::new();
+            let disk = FaultyDisk::new();
             disk.create("old").unwrap();
             disk.sync().unwrap();
             disk.rename("old", "new").unwrap();
@@ -227,7 +227,7 @@ mod tests {
             let mut lost = false;
             for seed in 0..20 {
                 let mut random = move || seed;
-                let disk = Disk::new();
+                let disk = FaultyDisk::new();
                 let file = disk.create("a").unwrap();
                 file.write(&[0; SECTOR], 0).unwrap();
                 file.sync().unwrap();
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn planned_faults_occur_on_time() {
-        let disk = Disk::new();
+        let disk = FaultyDisk::new();
         disk.set_capacity(Some(1000));
         disk.fail_write(2, io::ErrorKind::Other);
         let file = disk.create("a").unwrap();

@@ -1,0 +1,72 @@
+//! Lets unit tests use a [`FaultyDisk`]. It implements the traits of the library, of which they have their own copy.
+
+use std::io;
+use std::sync::Arc;
+
+use stentor_harness::disk::FaultyDisk;
+use stentor_raft::log;
+
+use crate::log::{Disk, File};
+
+impl Disk for FaultyDisk {
+    fn list(&self) -> io::Result<Vec<String>> {
+        log::Disk::list(self)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
+        log::Disk::open(self, name).map(wrap)
+    }
+
+    fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
+        log::Disk::create(self, name).map(wrap)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        log::Disk::rename(self, from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        log::Disk::remove(self, name)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        log::Disk::sync(self)
+    }
+
+    fn open_note(&self) -> io::Result<Arc<dyn File>> {
+        log::Disk::open_note(self).map(wrap)
+    }
+
+    fn create_note(&self) -> io::Result<Arc<dyn File>> {
+        log::Disk::create_note(self).map(wrap)
+    }
+}
+
+#[derive(Debug)]
+struct FaultyFile(Arc<dyn log::File>);
+
+fn wrap(file: Arc<dyn log::File>) -> Arc<dyn File> {
+    Arc::new(FaultyFile(file))
+}
+
+impl File for FaultyFile {
+    fn bytes(&self) -> io::Result<u64> {
+        self.0.bytes()
+    }
+
+    fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read(buffer, offset)
+    }
+
+    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write(bytes, offset)
+    }
+
+    fn write_through(&self, bytes: &[u8], offset: u64) -> io::Result<bool> {
+        self.0.write_through(bytes, offset)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+}
