@@ -32,11 +32,6 @@ impl AtomicRevision {
     pub(crate) fn store(&self, revision: Revision) {
         self.0.store(revision.get(), Ordering::SeqCst);
     }
-
-    /// Sets the revision unless it is higher already.
-    pub(crate) fn raise_to(&self, revision: Revision) {
-        self.0.fetch_max(revision.get(), Ordering::SeqCst);
-    }
 }
 
 /// A mutex that ignores poisoning.

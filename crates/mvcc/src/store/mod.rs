@@ -200,11 +200,23 @@ impl<E: Extension> Store<E> {
     /// reported group.
     pub fn observe(&self, observer: &Arc<impl Observer + 'static>) -> View {
         let _no_group_between = self.writer();
+        self.add_observer(observer);
+        self.view()
+    }
+
+    /// Like [`Store::observe`], for an observer that must know that state before its first group. Writes wait for
+    /// `create`, so it must not write to the store.
+    pub fn observe_with<O: Observer + 'static>(&self, create: impl FnOnce(View) -> Arc<O>) -> Arc<O> {
+        let _no_group_between = self.writer();
+        let observer = create(self.view());
+        self.add_observer(&observer);
+        observer
+    }
+
+    fn add_observer(&self, observer: &Arc<impl Observer + 'static>) {
         let observer = Arc::<_>::downgrade(observer) as Weak<dyn Observer>;
         let mut observers = self.observers.lock();
         *observers = observers.iter().cloned().chain([observer]).collect();
-        drop(observers);
-        self.view()
     }
 
     /// Calls `listener` when [damage](Error::is_damage) is first found, by whichever read, write or background work,

@@ -34,21 +34,14 @@ pub(crate) enum Continuity {
 }
 
 impl Recent {
-    pub(crate) fn new(max_bytes: usize, prev_kvs: PrevKvCache) -> Recent {
+    pub(crate) fn after(newest: Revision, max_bytes: usize, prev_kvs: PrevKvCache) -> Recent {
         Recent {
             commits: VecDeque::new(),
-            oldest: Revision::FIRST,
-            newest: Revision::ZERO,
+            oldest: newest.next(),
+            newest,
             bytes: 0,
             prev_kvs: Arc::new(prev_kvs),
             max_bytes,
-        }
-    }
-
-    /// Starts after `revision`, unless newer commits were reported already.
-    pub(crate) fn begin_after(&mut self, revision: Revision) {
-        if self.newest < revision {
-            self.forget_up_to(revision);
         }
     }
 

@@ -96,23 +96,16 @@ pub struct Hub {
 impl Hub {
     /// Creates a hub that observes `store` for as long as the hub exists.
     pub fn new<E: Extension>(store: &Arc<Store<E>>, options: HubOptions) -> Arc<Hub> {
-        let tip = Tip { revision: Revision::ZERO, compacted: None };
-        let hub = Hub::with_history(store.clone(), tip, options);
-        let view = store.observe(&hub);
-        // A commit may have been reported already. It is newer than the view.
-        hub.recent.write().begin_after(view.revision());
-        if hub.tip.load() < view.revision() {
-            hub.compacted.store(view.compacted().map_or(-1, Revision::get), Ordering::SeqCst);
-            hub.announced.raise_to(view.revision());
-            hub.tip.raise_to(view.revision());
-        }
-        hub
+        // No commit may arrive before the hub knows its tip: it would take all earlier revisions for empty ones.
+        store.observe_with(|view| {
+            let tip = Tip { revision: view.revision(), compacted: view.compacted() };
+            Hub::with_history(store.clone(), tip, options)
+        })
     }
 
     /// Creates a hub over any history. The writer must report each commit through [`Observer`].
     pub fn with_history(history: Arc<dyn History>, tip: Tip, options: HubOptions) -> Arc<Hub> {
-        let mut recent = Recent::new(options.recent_bytes, PrevKvCache::new(options.cache_bytes / 4));
-        recent.begin_after(tip.revision);
+        let recent = Recent::after(tip.revision, options.recent_bytes, PrevKvCache::new(options.cache_bytes / 4));
         Arc::new(Hub {
             history,
             recent: RwLock::new(recent),
