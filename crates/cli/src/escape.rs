@@ -16,7 +16,7 @@ pub(crate) fn text(text: &str) -> String {
 /// Formats a key or a name as a single word: in quotes if it is empty, or has spaces or characters to escape.
 pub(crate) fn word(bytes: &[u8]) -> String {
     let quoted = go::quote(bytes);
-    match std::str::from_utf8(bytes) {
+    match str::from_utf8(bytes) {
         Ok(text) if quoted.len() == text.len() + 2 && !text.is_empty() && !text.contains(' ') => text.to_owned(),
         _ => quoted,
     }
@@ -25,7 +25,7 @@ pub(crate) fn word(bytes: &[u8]) -> String {
 /// Quotes an argument for a shell, if necessary.
 pub(crate) fn shell(bytes: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.,:=@".contains(byte);
-    match std::str::from_utf8(bytes) {
+    match str::from_utf8(bytes) {
         Ok(plain) if !plain.is_empty() && bytes.iter().all(is_plain) => plain.to_owned(),
         Ok(printable) if text(printable) == printable => format!("'{}'", printable.replace('\'', r"'\''")),
         _ => {

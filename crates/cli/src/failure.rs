@@ -1,6 +1,7 @@
 //! Errors of commands, with etcdctl's exit codes, because scripts depend on them.
 
-use std::fmt;
+use std::fmt::Display;
+use std::io;
 
 use stentor_client::ErrorKind;
 use stentor_client::raw::Error;
@@ -52,23 +53,23 @@ pub(crate) struct Failure {
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
-    pub(crate) fn new(exit: Exit, message: impl fmt::Display) -> Failure {
+    pub(crate) fn new(exit: Exit, message: impl Display) -> Failure {
         Failure { exit, message: Some(with_flags(message.to_string())) }
     }
 
-    pub(crate) fn error(message: impl fmt::Display) -> Failure {
+    pub(crate) fn error(message: impl Display) -> Failure {
         Failure::new(Exit::Error, message)
     }
 
-    pub(crate) fn unsupported(message: impl fmt::Display) -> Failure {
+    pub(crate) fn unsupported(message: impl Display) -> Failure {
         Failure::new(Exit::BadFeature, message)
     }
 
-    pub(crate) fn args(message: impl fmt::Display) -> Failure {
+    pub(crate) fn args(message: impl Display) -> Failure {
         Failure::new(Exit::BadArgs, message)
     }
 
-    pub(crate) fn input(message: impl fmt::Display) -> Failure {
+    pub(crate) fn input(message: impl Display) -> Failure {
         Failure::new(Exit::InvalidInput, message)
     }
 
@@ -108,14 +109,14 @@ impl From<stentor_client::Error> for Failure {
     }
 }
 
-impl From<std::io::Error> for Failure {
-    fn from(error: std::io::Error) -> Failure {
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
         Failure::new(Exit::Io, error)
     }
 }
 
 /// Formats an error of the operating system like Go, without its number.
-pub(crate) fn io_text(error: &std::io::Error) -> String {
+pub(crate) fn io_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     let mut chars = text.chars();

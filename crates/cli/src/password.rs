@@ -1,6 +1,6 @@
 //! Reads passwords from the terminal without showing them, or from standard input.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, stderr, stdin};
 
 use console::Term;
 
@@ -9,10 +9,10 @@ use crate::failure::{Failure, Result};
 /// Asks for a password on the terminal. If standard input is not a terminal, reads its next line instead, so that
 /// scripts can supply the password.
 pub(crate) fn ask(prompt: &str) -> Result<String> {
-    if !std::io::stdin().is_terminal() {
+    if !stdin().is_terminal() {
         return next_line();
     }
-    let terminal = if std::io::stderr().is_terminal() { Term::stderr() } else { Term::stdout() };
+    let terminal = if stderr().is_terminal() { Term::stderr() } else { Term::stdout() };
     if !terminal.is_term() {
         return Err(Failure::args("can't ask for a password, because standard output and error are redirected"));
     }
@@ -36,7 +36,7 @@ pub(crate) fn ask_new(user: &str, interactive: bool) -> Result<String> {
 /// Reads a line of standard input, without its end. The rest remains for the command.
 fn next_line() -> Result<String> {
     let mut line = String::new();
-    std::io::stdin().read_line(&mut line)?;
+    stdin().read_line(&mut line)?;
     line.truncate(line.trim_end_matches(['\r', '\n']).len());
     Ok(line)
 }

@@ -1,9 +1,7 @@
-use stentor_proto::EtcdError;
-use stentor_proto::bug;
+use stentor_proto::{EtcdError, bug};
 
-use crate::ChangeId;
 use crate::engine::EngineError;
-use crate::history::record::RecordError;
+use crate::{ChangeId, RecordError};
 
 /// Errors of a store.
 #[derive(Clone, Debug, thiserror::Error)]

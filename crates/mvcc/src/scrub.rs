@@ -4,8 +4,7 @@ use bytes::Bytes;
 use stentor_proto::Revision;
 
 use crate::engine::{Engine, Family};
-use crate::history::record::Record;
-use crate::{ChangeId, Error, meta};
+use crate::{ChangeId, Error, Record, meta};
 
 /// Bytes that an entry counts in addition to its size, since small entries take more time than space.
 const ENTRY_BYTES: usize = 256;
@@ -64,8 +63,7 @@ impl Scrub {
             }
             bytes = bytes.saturating_add(ENTRY_BYTES + key.len() + value.len());
             if family == Family::History {
-                let record = Record::from_entry((key, value))?;
-                record.pair()?;
+                Record::from_entry((key, value))?.pair()?;
             }
         }
         if family == Family::History {

@@ -11,13 +11,12 @@ use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::{KeyInterval, Revision};
 
 use crate::collections::span::Span;
-use crate::history::HistoryView;
 use crate::history::chunk::{Builder, Chunk};
 use crate::history::failure::{ReadFailure, ensure_kept};
 use crate::history::outline::Outline;
-use crate::hub::Hub;
 use crate::integrity::InternalError;
 use crate::watcher::{Options, Watcher};
+use crate::{HistoryView, Hub};
 
 /// Maximum number of changes that a stream searches for on its own thread, which takes microseconds.
 const FEW_CHANGES: usize = 32;
@@ -160,10 +159,10 @@ impl Missed {
         // A search visits all that the watcher has missed, so its result serves for several chunks.
         if let Some(before) = hub.chunks.get_sparse(from.previous(), &self.span)
             && before.to < from
-            && let Some(last) = before.next_changes().last()
+            && let Some(last) = before.next_changes.last()
         {
             to = to.min(last.revision);
-            let ids = sorted_up_to(before.next_changes().to_vec(), to);
+            let ids = sorted_up_to(before.next_changes.to_vec(), to);
             return self.read_records(hub, history, &ids, to, max_bytes);
         }
         let Some(mut ids) = history.changes_since(&self.span.range(), from, hub.search_limit()) else {

@@ -8,15 +8,14 @@ use stentor_proto::mvccpb::KeyValue;
 
 use crate::catch_up::{Missed, Way};
 use crate::collections::span::Span;
-use crate::history::HistoryView;
 use crate::history::chunk::{Chunk, Events, PrevKv, weight};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::failure::{ReadFailure, ensure_kept};
 use crate::history::outline::Measurement;
 use crate::history::prev_kv_cache::PrevKvCache;
-use crate::hub::Hub;
 use crate::outbox::{EventRange, PIECE_BYTES};
 use crate::watcher::{Options, WatcherKey};
+use crate::{HistoryView, Hub};
 
 /// A bounded read from history that a stream needs before it can continue. It may block on the disk: run it where that
 /// is acceptable, and pass the result to [`crate::WatchStream::read_done`]. See [`Read::is_quick`].

@@ -3,8 +3,8 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 
+use crate::Sent;
 use crate::collections::span::Span;
-use crate::counts::Sent;
 
 /// Identifies a watcher within its stream. Unlike watch ids, keys are never reused: a slot's generation grows with each
 /// use.
@@ -83,8 +83,8 @@ impl Watcher {
     pub(crate) fn interest(&self) -> Interest {
         match self.state {
             SyncState::Future | SyncState::Unsynced => Interest::Nothing,
-            SyncState::Synced | SyncState::Victim if self.options.has(Options::NO_DELETE) => Interest::Puts,
-            SyncState::Synced | SyncState::Victim if self.options.has(Options::NO_PUT) => Interest::Deletes,
+            _ if self.options.has(Options::NO_DELETE) => Interest::Puts,
+            _ if self.options.has(Options::NO_PUT) => Interest::Deletes,
             SyncState::Synced | SyncState::Victim => Interest::Both,
         }
     }

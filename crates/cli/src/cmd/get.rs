@@ -1,8 +1,9 @@
 use std::ffi::OsString;
 
 use stentor_client::history::Moment;
-use stentor_client::raw::{Client, Error, proto::etcdserverpb::RangeRequest, proto::etcdserverpb::RangeResponse};
+use stentor_client::raw::{Client, Error};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::{bytes, get_at, key_range, linearizable, refuse_with};
 use crate::failure::{Failure, Result};

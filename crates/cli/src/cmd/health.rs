@@ -3,11 +3,10 @@
 use std::time::{Duration, Instant};
 
 use stentor_client::raw::{Client, Error};
-use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{Member, MemberListRequest, RangeRequest, StatusRequest};
 use stentor_proto::introspectionpb::{MemberProgress, ReplicationRequest};
-use stentor_proto::relaypb;
 use stentor_proto::relaypb::status_response::State;
+use stentor_proto::{EtcdError, relaypb};
 use tokio::time::timeout;
 
 use super::{alarm, reach_one};

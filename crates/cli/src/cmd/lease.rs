@@ -5,7 +5,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::lease_id;
 use crate::failure::{Exit, Failure, Result};
@@ -107,8 +107,7 @@ async fn keep_alive(args: &[String], once: bool, session: &Session) -> Result<()
     if once {
         let client = session.connect().await?;
         // etcdctl uses this exit code for all errors here.
-        let bad = |f: Failure| Failure { exit: Exit::BadConnection, ..f };
-        let response = client.renew(id).await.map_err(|e| bad(e.into()))?;
+        let response = client.renew(id).await.map_err(|error| Failure { exit: Exit::BadConnection, ..error.into() })?;
         if response.ttl <= 0 {
             return Err(Failure::new(Exit::BadConnection, EtcdError::LeaseNotFound));
         }
@@ -130,7 +129,7 @@ async fn renew_until_gone(id: i64, session: &Session) -> Result<()> {
         let answered = Instant::now();
         show(session.printer.keep_alive(&response))?;
         let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-        tokio::time::sleep(ttl / 3).await;
+        sleep(ttl / 3).await;
         let left = ttl.saturating_sub(answered.elapsed());
         // Don't wait for one member during the whole remaining time, so that another one can still renew the lease.
         response = match timeout(left, renewals.next(id, left / members.min(2))).await {
@@ -173,13 +172,13 @@ impl Renewals<'_> {
             if pause == FIRST_PAUSE {
                 eprintln!("the lease was not renewed: {error}; retrying");
             }
-            tokio::time::sleep(pause).await;
+            sleep(pause).await;
             pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
     /// Renews the lease over the open connection, or over a new one. One that fails or times out is dropped.
-    async fn renew(&mut self, id: i64) -> stentor_client::raw::Result<LeaseKeepAliveResponse> {
+    async fn renew(&mut self, id: i64) -> Result<LeaseKeepAliveResponse, Error> {
         if let Some(client) = self.client.take() {
             match client.renew(id).await {
                 // A new connection logs in again.

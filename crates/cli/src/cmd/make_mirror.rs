@@ -11,11 +11,10 @@ use super::lease_holder::Interrupts;
 use super::mirror::{Mirror, Prefixes};
 use crate::failure::{Exit, Failure, Result};
 use crate::flags::{int, uint};
-use crate::go;
-use crate::password;
 use crate::print::show;
 use crate::session::{Session, credentials};
 use crate::tls::Settings;
+use crate::{go, password};
 
 /// Copy keys to another cluster, and keep the copy up to date
 #[derive(Debug, clap::Args)]

@@ -87,7 +87,7 @@ fn compare(line: &str) -> Result<Compare> {
         return Err(malformed(format!("; got {target}({key}) {} \"\"", parts.operator)));
     };
     let invalid = || Failure::input(format!("invalid txn compare request: {line}"));
-    let number = |base| std::str::from_utf8(&value).ok().and_then(|v| go::parse_int(v, base).ok()).ok_or_else(invalid);
+    let number = |base| str::from_utf8(&value).ok().and_then(|v| go::parse_int(v, base).ok()).ok_or_else(invalid);
     let (target, operand) = match target {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
         "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),

@@ -40,7 +40,7 @@ pub(crate) fn compare(old: &[u8], new: &[u8]) -> Vec<Line> {
 }
 
 fn as_text(value: &[u8]) -> Option<&str> {
-    std::str::from_utf8(value).ok().filter(|text| !text.contains('\0'))
+    str::from_utf8(value).ok().filter(|text| !text.contains('\0'))
 }
 
 /// Shows the sizes of two values, and their bytes from the first difference on.

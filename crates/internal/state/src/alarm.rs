@@ -72,7 +72,7 @@ impl From<Alarm> for AlarmMember {
 pub(crate) struct Alarms(BTreeSet<Alarm>);
 
 impl Alarms {
-    pub(crate) fn iter(&self) -> impl Iterator<Item = Alarm> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Alarm> {
         self.0.iter().copied()
     }
 

@@ -3,7 +3,7 @@ use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHead
 use stentor_proto::storagepb::{LineageRecord, MemberRecord, PromotionRecord};
 use stentor_proto::{EtcdError, Revision};
 
-use crate::alarm::Alarm;
+use crate::Alarm;
 
 /// The result of a log entry: an answer, or the reason why it was refused without any effect.
 pub type Outcome = Result<Answer, EtcdError>;

@@ -16,7 +16,7 @@ use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, ForkRecord, LineageRecord, MemberRecord};
 
 use crate::tables::{Group, load_record};
-use crate::{Answer, Store, View};
+use crate::{Answer, Store, Tables, View, member};
 
 /// Key of the lineage's record. Snapshots between members contain it, but backups don't.
 pub(crate) const KEY: &[u8] = b"lineage";
@@ -82,8 +82,8 @@ impl Store {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn begin_alone(&self, own: MemberRecord, id: u64) -> Result<(), Error> {
-        self.mvcc().change_extension(|tables, batch| {
-            crate::member::replace(tables, batch, &[own]);
+        self.change_extension(|tables, batch| {
+            member::replace(tables, batch, &[own]);
             if tables.lineage.restore_id == 0 {
                 tables.lineage.id = id;
                 batch.put(Family::Meta, KEY, tables.lineage.encode_to_vec());
@@ -97,7 +97,7 @@ impl Store {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn mark_restored(&self, restore_id: u64, needs_bump: bool) -> Result<(), Error> {
-        self.mvcc().change_extension(|tables, batch| {
+        self.change_extension(|tables, batch| {
             tables.lineage = LineageRecord { restore_id, needs_bump, ..LineageRecord::default() };
             batch.put(Family::Meta, KEY, tables.lineage.encode_to_vec());
         })
@@ -110,7 +110,7 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn require_new_lineage(&self) -> Result<(), Error> {
         let fork = ForkRecord { id: 0, needs_bump: true };
-        self.mvcc().change_extension(|tables, batch| set_fork(tables, batch, fork))
+        self.change_extension(|tables, batch| set_fork(tables, batch, fork))
     }
 
     /// Makes `own` the only member, and records that the store [awaits](View::awaits_lineage) the lineage of `fork`.
@@ -118,14 +118,14 @@ impl Store {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn fork(&self, own: MemberRecord, fork: ForkRecord) -> Result<(), Error> {
-        self.mvcc().change_extension(|tables, batch| {
-            crate::member::replace(tables, batch, &[own]);
+        self.change_extension(|tables, batch| {
+            member::replace(tables, batch, &[own]);
             set_fork(tables, batch, fork);
         })
     }
 }
 
-fn set_fork(tables: &mut crate::Tables, batch: &mut Batch, fork: ForkRecord) {
+fn set_fork(tables: &mut Tables, batch: &mut Batch, fork: ForkRecord) {
     tables.fork = Some(fork);
     batch.put(Family::Meta, FORK_KEY, fork.encode_to_vec());
 }

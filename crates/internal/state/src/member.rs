@@ -52,12 +52,12 @@ impl Members {
     }
 
     /// Iterates over the ids of the voters, in order.
-    pub fn voters(&self) -> impl Iterator<Item = u64> + '_ {
+    pub fn voters(&self) -> impl Iterator<Item = u64> {
         self.iter().filter(|member| !member.is_learner).map(|member| member.id)
     }
 
     /// Iterates over the ids of the learners, in order.
-    pub fn learners(&self) -> impl Iterator<Item = u64> + '_ {
+    pub fn learners(&self) -> impl Iterator<Item = u64> {
         self.iter().filter(|member| member.is_learner).map(|member| member.id)
     }
 
@@ -67,7 +67,7 @@ impl Members {
     }
 
     /// Iterates over the ids of removed members, in order.
-    pub fn removed(&self) -> impl Iterator<Item = u64> + '_ {
+    pub fn removed(&self) -> impl Iterator<Item = u64> {
         self.removed.iter().copied()
     }
 
@@ -199,7 +199,7 @@ impl Store {
     /// # Errors
     /// Returns an error if the storage engine fails.
     pub fn set_members(&self, members: &[MemberRecord]) -> Result<(), Error> {
-        self.mvcc().change_extension(|tables, batch| replace(tables, batch, members))
+        self.change_extension(|tables, batch| replace(tables, batch, members))
     }
 }
 

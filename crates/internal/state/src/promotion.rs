@@ -18,22 +18,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message as _;
-use stentor_mvcc::engine::{Engine, Family};
+use stentor_mvcc::engine::Engine;
 use stentor_mvcc::{Error, LeaseId};
 use stentor_proto::Revision;
 use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::promotion_step::Step;
 use stentor_proto::storagepb::{LeaseRecord, PromotionRecord, PromotionStep, Takeover};
 
-use crate::tables::Group;
+use crate::tables::{Group, load_record};
 use crate::{Answer, Auth, lease, lineage, relayed};
 
 /// Key of the record. It is missing until the first step.
 pub(crate) const KEY: &[u8] = b"promotion";
 
 pub(crate) fn load(engine: &dyn Engine) -> Result<PromotionRecord, Error> {
-    let record = engine.get(Family::Meta, KEY)?.unwrap_or_default();
-    PromotionRecord::decode(record).map_err(|_| Error::inconsistent("the record of the promotion"))
+    Ok(load_record(engine, KEY)?.unwrap_or_default())
 }
 
 /// Returns whether the store in an engine has taken over from another cluster, and no longer needs it for its leases.

@@ -17,7 +17,7 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn snapshot(&self, server_version: &str) -> Result<SnapshotReader, Error> {
         let view = self.view();
-        self.mvcc().snapshot_with(server_version, &view, view.tables().records(Purpose::Backup))
+        self.snapshot_with(server_version, &view, view.tables().records(Purpose::Backup))
     }
 
     /// Like [`Store::snapshot`], but includes the members of the cluster, for sending the snapshot to a member. Also
@@ -28,7 +28,7 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn member_snapshot(&self, server_version: &str) -> Result<(View, SnapshotReader), Error> {
         let view = self.view();
-        let snapshot = self.mvcc().snapshot_with(server_version, &view, view.tables().records(Purpose::Member))?;
+        let snapshot = self.snapshot_with(server_version, &view, view.tables().records(Purpose::Member))?;
         Ok((view, snapshot))
     }
 }

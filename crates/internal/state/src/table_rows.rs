@@ -46,15 +46,11 @@ impl TableRows {
     /// and ids of leases not 0, or the restored store can't be opened.
     pub fn to_records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let leases =
-            self.leases.iter().map(|lease| (row_key(lease::PREFIX, &lease.id.to_be_bytes()), lease.encode_to_vec()));
+            self.leases.iter().map(|lease| ([lease::PREFIX, &lease.id.to_be_bytes()].concat(), lease.encode_to_vec()));
         let auth = self.auth.iter().map(|state| (auth::STATE_KEY.to_vec(), state.encode_to_vec()));
         let name = |user: &UserRecord| user.user.as_ref().map(|user| user.name.clone()).unwrap_or_default();
-        let users = self.users.iter().map(|user| (row_key(auth::USER_PREFIX, &name(user)), user.encode_to_vec()));
-        let roles = self.roles.iter().map(|role| (row_key(auth::ROLE_PREFIX, &role.name), role.encode_to_vec()));
+        let users = self.users.iter().map(|user| ([auth::USER_PREFIX, &name(user)].concat(), user.encode_to_vec()));
+        let roles = self.roles.iter().map(|role| ([auth::ROLE_PREFIX, &role.name].concat(), role.encode_to_vec()));
         leases.chain(auth).chain(users).chain(roles).collect()
     }
-}
-
-fn row_key(prefix: &[u8], name: &[u8]) -> Vec<u8> {
-    [prefix, name].concat()
 }

@@ -6,8 +6,8 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AlarmRequest;
 use stentor_proto::storagepb::ClockJump;
 
-use crate::auth::{Auth, Caller, Request};
-use crate::{Alarm, LEASE_BYTES, Leases, Members, Tables};
+use crate::auth::Request;
+use crate::{Alarm, Auth, Caller, LEASE_BYTES, Leases, Members, Tables};
 
 /// An immutable view of the state at one log position. Needs no locks.
 ///
@@ -46,7 +46,7 @@ impl View {
     }
 
     /// Iterates over all alarms.
-    pub fn all_alarms(&self) -> impl Iterator<Item = Alarm> + '_ {
+    pub fn all_alarms(&self) -> impl Iterator<Item = Alarm> {
         self.tables().alarms.iter()
     }
 

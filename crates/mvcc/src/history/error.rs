@@ -1,8 +1,7 @@
-use crate::ChangeId;
-use crate::engine::EngineError;
 use stentor_proto::Revision;
 
-use crate::history::Stamp;
+use super::Stamp;
+use crate::engine::EngineError;
 
 /// Errors of reading history.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -36,9 +35,4 @@ impl From<EngineError> for Error {
     fn from(error: EngineError) -> Error {
         Error::Store(error.into())
     }
-}
-
-/// Returns the error for a record that is damaged or missing.
-pub(crate) fn unreadable(at: ChangeId, cause: impl ToString) -> crate::Error {
-    crate::Error::Record { at, cause: cause.to_string() }
 }

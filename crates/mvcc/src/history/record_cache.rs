@@ -13,8 +13,7 @@ use std::sync::{PoisonError, RwLock};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use crate::history::record::Record;
-use crate::{ChangeId, Error};
+use crate::{ChangeId, Error, Record};
 
 /// Approximate overhead of an entry in bytes.
 const OVERHEAD_BYTES: u64 = 160;

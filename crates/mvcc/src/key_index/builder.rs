@@ -1,11 +1,9 @@
 use std::sync::Arc;
 
-use super::index::KeyIndex;
 use super::leaf::Leaf;
 use super::log::{Log, LogLimits};
 use super::node::{Inner, Node, Part, Shape, Summary, separator};
-use super::view::IndexView;
-use super::{Generation, KeyChange};
+use super::{Generation, IndexView, KeyChange, KeyIndex};
 
 /// Builds a [`KeyIndex`] from all keys in order, as when opening a store. Much faster than adding changes one by one.
 #[derive(Debug)]

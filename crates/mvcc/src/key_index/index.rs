@@ -5,8 +5,7 @@ use stentor_proto::Revision;
 use super::edit::{self, Changed};
 use super::entry::{Compaction, Edit};
 use super::node::Shape;
-use super::view::IndexView;
-use super::{Builder, Generation, Newest};
+use super::{Builder, Generation, IndexView, Newest};
 use crate::ChangeId;
 
 /// The mutable key index, owned by the writer. It dereferences to an [`IndexView`] of its current state, so a

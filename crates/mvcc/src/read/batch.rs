@@ -8,7 +8,7 @@ use std::vec;
 
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use crate::read::limits::Cancellable;
+use super::limits::Cancellable;
 use crate::{ChangeId, Error};
 
 /// Tag of field 2 of `RangeResponse`, a key-value pair.

@@ -8,9 +8,9 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
-use crate::read::encode::is_plain;
-use crate::read::range::Plan;
-use crate::read::source::Source;
+use super::encode::is_plain;
+use super::range::Plan;
+use super::source::Source;
 use crate::{Error, View, work};
 
 /// Memory per pair in addition to its key and value.

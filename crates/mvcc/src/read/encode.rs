@@ -4,11 +4,11 @@ use prost::Message;
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 
-use crate::read::limits::{Cancellable, ReadLimits};
-use crate::read::pairs::{EncodedPairs, append_pairs};
-use crate::read::range::range;
-use crate::read::source::Source;
-use crate::{Error, Segments, View, work};
+use super::limits::Cancellable;
+use super::pairs::append_pairs;
+use super::range::range;
+use super::source::Source;
+use crate::{EncodedPairs, Error, ReadLimits, Segments, View, work};
 
 /// Initial buffer size of an answer, enough for a typical pair.
 const SMALL_ANSWER: usize = 512;

@@ -6,11 +6,11 @@ use std::thread;
 
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
+use super::source::Source;
+use super::view::RECORDS_PER_YIELD;
 use crate::engine::Family;
 use crate::history::record::Parts;
 use crate::key_index::IndexView;
-use crate::read::source::Source;
-use crate::read::view::RECORDS_PER_YIELD;
 use crate::{ChangeId, Error, ProgressLog, View, work};
 
 /// Hash of a store without changes, as in etcd. JSON would omit the checksum of nothing, which is 0.

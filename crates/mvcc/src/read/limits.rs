@@ -4,12 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use stentor_proto::EtcdError;
 
+use super::source::{Source, visit_stored};
+use super::state::PublishedState;
 use crate::engine::VisitValue;
-use crate::history::record::Record;
 use crate::history::record_cache::MAX_CACHED_READ;
-use crate::read::source::{Source, visit_stored};
-use crate::read::state::PublishedState;
-use crate::{ChangeId, Error};
+use crate::{ChangeId, Error, Record};
 
 /// Limits for reading and encoding an answer.
 #[derive(Clone, Copy, Debug)]

@@ -7,13 +7,12 @@ use bytes::Bytes;
 use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::RangeRequest;
 
-use crate::history::record::Record;
+use super::batch::{self, Batch, append_pair_head};
+use super::limits::Cancellable;
+use super::list_cache::{CachedLeaf, EMPTY, EncodedLeaf};
+use super::source::Source;
 use crate::key_index::LeafRange;
-use crate::read::batch::{self, Batch, append_pair_head};
-use crate::read::limits::Cancellable;
-use crate::read::list_cache::{CachedLeaf, EMPTY, EncodedLeaf};
-use crate::read::source::Source;
-use crate::{ChangeId, Error, Segments};
+use crate::{ChangeId, Error, Record, Segments};
 
 /// Number of records read first, when their size is unknown.
 const FIRST_BATCH: usize = 16;

@@ -8,8 +8,8 @@ use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
 
+use super::source::Source;
 use crate::key_index::{Direction, Found, Generation};
-use crate::read::source::Source;
 use crate::{ChangeId, Error, work};
 
 /// Result of a range read.

@@ -4,11 +4,10 @@ use bytes::Bytes;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
+use super::state::PublishedState;
 use crate::engine::{Engine, Family, VisitValue};
-use crate::history::record::Record;
 use crate::key_index::IndexView;
-use crate::read::state::PublishedState;
-use crate::{Attachments, ChangeId, Error, work};
+use crate::{Attachments, ChangeId, Error, Record, work};
 
 /// Number of records read at a time if the limit of work is near, since each may be as large as a request.
 const CAUTIOUS_CHUNK: usize = 4;

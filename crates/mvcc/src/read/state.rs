@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use stentor_proto::Revision;
 
+use super::list_cache::ListCache;
+use super::source::{Source, read_records};
 use crate::checksum::Sums;
 use crate::engine::Engine;
-use crate::history::record::Record;
 use crate::history::record_cache::RecordCache;
 use crate::key_index::IndexView;
-use crate::read::list_cache::ListCache;
-use crate::read::source::{Source, read_records};
-use crate::{Attachments, ChangeId, Error, LogPosition, work};
+use crate::{Attachments, ChangeId, Error, LogPosition, Record, work};
 
 #[derive(Clone)]
 pub(crate) struct PublishedState {

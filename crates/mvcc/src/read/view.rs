@@ -6,13 +6,13 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
+use super::range;
+use super::source::{Source, decode, keys_of};
+use super::state::PublishedState;
 use crate::engine::Family;
-use crate::history::record::{Parts, Record};
+use crate::history::record::Parts;
 use crate::key_index::IndexView;
-use crate::read::range::{self, RangeResult};
-use crate::read::source::{Source, decode, keys_of};
-use crate::read::state::PublishedState;
-use crate::{Attachments, ChangeId, Error, LogPosition, work};
+use crate::{Attachments, ChangeId, Error, LogPosition, RangeResult, Record, work};
 
 /// Number of records (about 0.1 ms) after which a scan yields the CPU. Otherwise the kernel could let other threads
 /// wait for milliseconds.
@@ -185,8 +185,8 @@ impl View {
         let mut bytes = 0;
         self.state.engine.visit_many(Family::History, &keys, &mut |n, value| {
             pairs[positions[n]] = Parts::parse(value).ok().and_then(|parts| parts.put()).map(Bytes::copy_from_slice);
-            records = records + 1;
-            bytes = bytes + value.len();
+            records += 1;
+            bytes += value.len();
             if bytes > max_bytes { 0 } else { usize::MAX }
         })?;
         work::add(records * work::RECORD + work::of_bytes(bytes));

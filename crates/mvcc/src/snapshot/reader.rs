@@ -56,12 +56,11 @@ impl<E: Extension> Store<E> {
         &self,
         server_version: &str,
         view: &View,
-        records: Vec<(Vec<u8>, Vec<u8>)>,
+        mut records: Vec<(Vec<u8>, Vec<u8>)>,
     ) -> Result<SnapshotReader, Error> {
-        let mut meta = records;
         let compacted = view.compacted();
         // The snapshot omits everything that reclaiming space would delete.
-        meta.extend(compacted.map(|at| (meta::COMPACTION.to_vec(), meta::encode_compaction(at, at, at))));
+        records.extend(compacted.map(|at| (meta::COMPACTION.to_vec(), meta::encode_compaction(at, at, at))));
         let header = SnapshotHeader {
             format: FORMAT,
             revision: view.revision().get(),
@@ -73,7 +72,7 @@ impl<E: Extension> Store<E> {
         };
         Ok(SnapshotReader {
             view: view.clone(),
-            encoder: Encoder::new(&header, meta),
+            encoder: Encoder::new(&header, records),
             header,
             next: Some(Revision::ZERO.into()),
             unread_bytes: view.logical_bytes(),
@@ -134,8 +133,8 @@ impl SnapshotReader {
         let mut stopped = None;
         engine.visit(Family::History, &from.to_bytes(), Some(&end.to_bytes()), &mut |key, value| {
             let (added, work) = work::measure(|| self.add(key, value, unreclaimed));
-            records = records + 1;
-            done = done + work;
+            records += 1;
+            done += work;
             if records % RECORDS_PER_YIELD == 0 {
                 thread::yield_now();
             }

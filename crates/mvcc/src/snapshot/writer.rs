@@ -25,21 +25,24 @@ impl<W: Write> SnapshotWriter<W> {
     ///
     /// # Errors
     /// Writing failed.
-    pub fn new(out: W, header: &SnapshotHeader, records: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<SnapshotWriter<W>> {
+    pub fn new(out: W, header: &SnapshotHeader, mut records: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<SnapshotWriter<W>> {
         let revision = |number| Revision::new(number).ok_or_else(|| invalid("the header has a negative revision"));
-        let mut meta = records;
         // The sums are computed when the snapshot is restored.
-        let applied = LogPosition::default();
-        let sums = Sums::default();
-        let progress = meta::encode_progress(revision(header.revision)?, header.logical_bytes, applied, 0, sums);
-        meta.push((meta::PROGRESS.to_vec(), progress));
+        let progress = meta::encode_progress(
+            revision(header.revision)?,
+            header.logical_bytes,
+            LogPosition::default(),
+            0,
+            Sums::default(),
+        );
+        records.push((meta::PROGRESS.to_vec(), progress));
         if header.compacted_revision >= 0 {
             let compaction =
                 meta::encode_compaction(revision(header.compacted_revision)?, Revision::ZERO, Revision::ZERO);
-            meta.push((meta::COMPACTION.to_vec(), compaction));
+            records.push((meta::COMPACTION.to_vec(), compaction));
         }
         let mut writer =
-            SnapshotWriter { out, encoder: Encoder::new(header, meta), missing_bytes: header.logical_bytes };
+            SnapshotWriter { out, encoder: Encoder::new(header, records), missing_bytes: header.logical_bytes };
         writer.write()?;
         Ok(writer)
     }

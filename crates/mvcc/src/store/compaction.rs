@@ -14,11 +14,11 @@ use std::{mem, thread};
 use parking_lot::MutexGuard;
 use stentor_proto::Revision;
 
+use super::index_checkpoint::replay_cost;
+use super::scanned_sizes::ScannedSizes;
 use crate::engine::Family;
 use crate::history::record;
 use crate::read::view::Cpu;
-use crate::store::index_checkpoint::replay_cost;
-use crate::store::scanned_sizes::ScannedSizes;
 use crate::{ChangeId, Error, Extension, Record, Store, View, failpoints};
 
 /// Result of a step of reclaiming space.

@@ -24,16 +24,14 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::{EtcdError, Revision};
 
 use crate::engine::{Batch, Durability, Engine, EngineError, Family};
-use crate::extension::{Extension, Published};
 use crate::key_index::KeyIndex;
-use crate::read::list_cache::EvictedBytes;
 use crate::read::state::{Epoch, PublishedState};
 use crate::store::compaction::Compactor;
 use crate::store::index_checkpoint::{LastCheckpoint, replay_cost};
-use crate::store::observer::{Commit, LeftOut, Observer};
-use crate::store::options::Options;
-use crate::write::group::{Group, Responses};
-use crate::{Error, View, check, failpoints, meta};
+use crate::{
+    Commit, Error, EvictedBytes, Extension, Group, LeftOut, Observer, Options, Published, Responses, View, check,
+    failpoints, meta,
+};
 
 /// Room for the record of the progress in a batch, in bytes.
 const PROGRESS_BYTES: usize = 96;

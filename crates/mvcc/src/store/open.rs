@@ -6,17 +6,17 @@ use stentor_proto::Revision;
 use stentor_proto::storagepb::Progress;
 use tracing::warn;
 
+use super::compaction::{Compactor, Retained};
+use super::index_checkpoint::LastCheckpoint;
+use super::rebuild::{Rebuilt, Source};
+use super::scanned_sizes::ScannedSizes;
 use crate::checksum::Sums;
 use crate::engine::{Engine, Family};
 use crate::history::record_cache::RecordCache;
 use crate::key_index::KeyIndex;
-use crate::read::list_cache::{EvictedBytes, ListCache};
+use crate::read::list_cache::ListCache;
 use crate::read::state::{Epoch, PublishedState};
-use crate::store::compaction::{Compactor, Retained};
-use crate::store::index_checkpoint::LastCheckpoint;
-use crate::store::rebuild::{Rebuilt, Source};
-use crate::store::scanned_sizes::ScannedSizes;
-use crate::{Error, Extension, Published, View, meta};
+use crate::{Error, EvictedBytes, Extension, Published, View, meta};
 
 pub(crate) struct Opened<E> {
     pub(crate) published: Published<E>,

@@ -217,8 +217,8 @@ impl Pass<'_> {
             if self.after.is_some() {
                 sums.add_change(&record);
             }
-            changes = changes + 1;
-            bytes = bytes + record.logical_bytes();
+            changes += 1;
+            bytes += record.logical_bytes();
             if replay_cost(changes, bytes) >= CHECK_COST {
                 self.count(changes, bytes)?;
                 changes = 0;

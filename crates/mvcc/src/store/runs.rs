@@ -314,9 +314,7 @@ impl Cursor {
 impl Ord for Cursor {
     /// The lowest key is the greatest, and among equal keys the one with the newest change.
     fn cmp(&self, other: &Cursor) -> Ordering {
-        let own = &self.item;
-        let other = &other.item;
-        other.key.cmp(&own.key).then_with(|| own.changes.first().cmp(&other.changes.first()))
+        other.item.key.cmp(&self.item.key).then_with(|| self.item.changes.first().cmp(&other.item.changes.first()))
     }
 }
 

@@ -3,10 +3,9 @@
 use bytes::Bytes;
 use stentor_proto::Revision;
 
-use super::Store;
 use crate::engine::{Batch, Durability, Family};
 use crate::read::state::PublishedState;
-use crate::{ChangeId, Error, Extension, meta};
+use crate::{ChangeId, Error, Extension, Store, meta};
 
 impl<E: Extension> Store<E> {
     /// Returns whether there are readers from before the last compaction.

@@ -100,7 +100,7 @@ fn writes(branch: &[RequestOp]) -> Result<Writes, EtcdError> {
         let Request::RequestTxn(nested) = request else { continue };
         let then = writes(&nested.success)?;
         let otherwise = writes(&nested.failure)?;
-        all.add_puts(then.puts.iter())?;
+        all.add_puts(&then.puts)?;
         // Only one branch runs, so both may put the same key.
         all.add_puts(otherwise.puts.iter().filter(|&key| !then.puts.contains(key)))?;
         all.deletes.merge(then.deletes);
@@ -108,7 +108,7 @@ fn writes(branch: &[RequestOp]) -> Result<Writes, EtcdError> {
     }
     for request in requests() {
         if let Request::RequestPut(put) = request {
-            all.add_puts(std::iter::once(&put.key))?;
+            all.add_puts([&put.key])?;
         }
     }
     Ok(all)
@@ -121,7 +121,7 @@ struct Writes {
 }
 
 impl Writes {
-    fn add_puts<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>) -> Result<(), EtcdError> {
+    fn add_puts<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) -> Result<(), EtcdError> {
         for key in keys {
             if self.deletes.contains(key) || !self.puts.insert(key.clone()) {
                 return Err(EtcdError::DuplicateKey);

@@ -4,26 +4,24 @@
 //! a request only records which pairs belong to the response: single pairs by change id, ranges together with a view of
 //! the state they read. The caller's own task reads them later, or drops them if the caller has gone.
 
-use std::fmt;
 use std::iter::Peekable;
-use std::slice;
 use std::sync::Arc;
+use std::{fmt, slice};
 
 use bytes::BufMut;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
-use stentor_proto::etcdserverpb::response_op;
 use stentor_proto::etcdserverpb::{
-    DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
+    DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnResponse, response_op,
 };
 
 use self::sealed::Response;
 use crate::read::encode::{encode, encode_range};
-use crate::read::limits::{Cancellable, ReadLimits};
+use crate::read::limits::Cancellable;
 use crate::read::source::Source;
 use crate::read::state::PublishedState;
 use crate::txn::revision_header;
-use crate::{ChangeId, Error, View};
+use crate::{ChangeId, Error, ReadLimits, View};
 
 /// Number of records fetched at a time.
 const CHUNK: usize = 16;

@@ -15,16 +15,18 @@ use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
+use super::deferred::{OperationReads, Pairs};
+use super::large_delete::{DeletedKeys, LargeDelete};
 use crate::checksum::Sums;
 use crate::engine::{Batch, Family};
-use crate::history::record::{self, Record};
+use crate::history::record;
 use crate::key_index::{Generation, IndexView, KeyIndex};
 use crate::read::source::Source;
 use crate::read::state::PublishedState;
 use crate::txn::{self, ChosenBranch, revision_header};
-use crate::write::deferred::{Deferred, OperationReads, Pairs};
-use crate::write::large_delete::{DeletedKeys, LargeDelete};
-use crate::{Attachments, ChangeId, ChangeKind, Error, Extension, LeaseId, LogPosition, View, meta, work};
+use crate::{
+    Attachments, ChangeId, ChangeKind, Deferred, Error, Extension, LeaseId, LogPosition, Record, View, meta, work,
+};
 
 /// Maximum size of a user's name in a record.
 const MAX_USER_BYTES: usize = 128;

@@ -10,12 +10,11 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
+use super::deferred::{OperationReads, Pairs};
 use crate::key_index::Newest;
 use crate::read::encode::{check_work, is_plain};
-use crate::read::range::RangeResult;
 use crate::read::source::Source;
-use crate::write::deferred::{Deferred, OperationReads, Pairs};
-use crate::{ChangeId, Error, LeaseId, View, work};
+use crate::{ChangeId, Deferred, Error, LeaseId, RangeResult, View, work};
 
 /// The chosen branches of a transaction and its nested ones. All are chosen on the state before the transaction.
 pub(crate) struct ChosenBranch {
@@ -186,10 +185,10 @@ fn expected(compare: &Compare) -> i64 {
 
 fn matches(compare: &Compare, ordering: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
-        Ok(CompareResult::Equal) => ordering == Ordering::Equal,
-        Ok(CompareResult::Greater) => ordering == Ordering::Greater,
-        Ok(CompareResult::Less) => ordering == Ordering::Less,
-        Ok(CompareResult::NotEqual) => ordering != Ordering::Equal,
+        Ok(CompareResult::Equal) => ordering.is_eq(),
+        Ok(CompareResult::Greater) => ordering.is_gt(),
+        Ok(CompareResult::Less) => ordering.is_lt(),
+        Ok(CompareResult::NotEqual) => ordering.is_ne(),
         Err(_) => true,
     }
 }
@@ -207,10 +206,7 @@ pub(crate) fn check(
         match &op.request {
             Some(Request::RequestPut(put)) => check_put(source, put, has_lease)?,
             Some(Request::RequestRange(range)) => check_range(source, range)?,
-            Some(Request::RequestTxn(inner)) => {
-                let chosen = nested.next().ok_or_else(no_branch)?;
-                check(source, inner, chosen, has_lease)?;
-            }
+            Some(Request::RequestTxn(inner)) => check(source, inner, nested.next().ok_or_else(no_branch)?, has_lease)?,
             Some(Request::RequestDeleteRange(_)) | None => {}
         }
     }

@@ -107,7 +107,7 @@ impl Gateway {
                 let mut json = buffer(length);
                 let mut charge = account.for_response();
                 json.extend_from_slice(br#"{"result":"#);
-                let mut writer = PieceWriter::new( message, length, Style::Compact, &mut json);
+                let mut writer = PieceWriter::new(message, length, Style::Compact, &mut json);
                 let mut is_whole = splitting == Splitting::Reluctantly;
                 while !answers.convert(&mut writer, &mut json).await? {
                     charge.set(json.len());
@@ -265,7 +265,7 @@ fn buffer(length: usize) -> Vec<u8> {
 fn answer(message: MessageId, mut answers: Answers, length: usize) -> BoxStream<'static, Result<Vec<u8>, Status>> {
     Box::pin(async_stream::try_stream! {
         let mut json = buffer(length);
-        let mut writer = PieceWriter::new( message, length, Style::Spaced, &mut json);
+        let mut writer = PieceWriter::new(message, length, Style::Spaced, &mut json);
         while !answers.convert(&mut writer, &mut json).await? {
             yield std::mem::take(&mut json);
         }

@@ -135,7 +135,7 @@ where
         Some(route) => {
             let (requests, body) = mpsc::channel(0);
             tokio::select! {
-                () = receive( route, from_client, requests) => None,
+                () = receive(route, from_client, requests) => None,
                 result = answer(gateway, grpc, route, request, Body::from_stream(body), &mut to_client) => {
                     result.err().map(|status| error::stream_json(&status))
                 }

@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use crate::collections::span::Span;
+use super::span::Span;
 use crate::integrity::{Integrity, InternalError};
 
 /// Intervals by number. All intervals are distinct.

@@ -6,17 +6,14 @@ use bytes::Bytes;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 
+use super::outline::Outline;
 use crate::collections::span::Span;
-use crate::history::outline::Outline;
 use crate::integrity::InternalError;
 use crate::outbox::EncodedEvent;
 use crate::watcher::Options;
 
 /// Maximum number of revisions in a chunk. A chunk also has a limit in bytes, which only a single revision may exceed.
 const MAX_REVISIONS: usize = 4096;
-
-/// Approximate memory of a record beside its key-value pair, in bytes.
-const RECORD_OVERHEAD: usize = size_of::<Record>();
 
 /// Number of non-matching records that are scanned before switching to the index by key. Lower once the index exists.
 const MAX_SCANNED: usize = 256;
@@ -31,7 +28,8 @@ pub(crate) struct Chunk {
     pub(crate) to: Revision,
     /// The range of a sparse chunk.
     span: Option<Span>,
-    next_changes: Box<[ChangeId]>,
+    /// The changes of the range that follow a sparse chunk, in whole revisions, as far as they are known.
+    pub(crate) next_changes: Box<[ChangeId]>,
     records: Arc<[Record]>,
     /// Set instead of `records` if the last revision is the only one with changes, and is too large for memory.
     outline: Option<Box<Outline>>,
@@ -104,12 +102,12 @@ impl<'a> Events<'a> {
     ) -> Result<Events<'a>, InternalError> {
         let is_inside = positions.last().is_none_or(|last| (*last as usize) < chunk.records.len());
         if !is_inside || prev_kvs.is_some_and(|prev_kvs| prev_kvs.len() != positions.len()) {
-            let end = positions.last();
-            let pairs = prev_kvs.map(<[PrevKv]>::len);
-            let changes = chunk.records.len();
             return Err(InternalError::report(format_args!(
-                "{} positions up to {end:?} and {pairs:?} previous pairs, in a chunk of {changes} changes",
-                positions.len()
+                "{} positions up to {:?} and {:?} previous pairs, in a chunk of {} changes",
+                positions.len(),
+                positions.last(),
+                prev_kvs.map(<[PrevKv]>::len),
+                chunk.records.len()
             )));
         }
         Ok(Events { chunk, positions, prev_kvs })
@@ -120,7 +118,7 @@ impl<'a> Events<'a> {
     }
 
     pub(crate) fn iter(self) -> impl Iterator<Item = (&'a Record, Option<&'a PrevKv>)> {
-        let prev_kv = move |at: usize| self.prev_kvs.and_then(|prev_kvs| prev_kvs.get(at));
+        let prev_kv = move |at: usize| self.prev_kvs?.get(at);
         self.records().enumerate().map(move |(at, record)| (record, prev_kv(at)))
     }
 
@@ -170,11 +168,6 @@ impl Chunk {
         self.next_changes = ids[ids.partition_point(|id| id.revision <= self.to)..].into();
         self.bytes += size_of_val(&*self.next_changes);
         self
-    }
-
-    /// Returns the changes of the range that follow a sparse chunk, in whole revisions, as far as they are known.
-    pub(crate) fn next_changes(&self) -> &[ChangeId] {
-        &self.next_changes
     }
 
     pub(crate) fn is_sparse(&self) -> bool {
@@ -375,5 +368,5 @@ impl Builder {
 
 /// Returns the approximate memory of a record, in bytes.
 pub(crate) fn weight(record: &Record) -> usize {
-    record.encoded_pair().len() + RECORD_OVERHEAD
+    record.encoded_pair().len() + size_of::<Record>()
 }

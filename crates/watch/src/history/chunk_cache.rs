@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use stentor_proto::Revision;
 
+use super::chunk::Chunk;
 use crate::collections::span::Span;
-use crate::history::chunk::Chunk;
 use crate::sync::Mutex;
 
 /// Maximum number of cached chunks.
@@ -21,12 +21,12 @@ pub(crate) struct ChunkCache {
     /// The least recently used chunk is first.
     chunks: Mutex<VecDeque<Arc<Chunk>>>,
     max_bytes: usize,
-    reads: Vec<Mutex<()>>,
+    reads: [Mutex<()>; READ_LOCKS],
 }
 
 impl ChunkCache {
     pub(crate) fn new(max_bytes: usize) -> ChunkCache {
-        ChunkCache { chunks: Mutex::default(), max_bytes, reads: (0..READ_LOCKS).map(|_| Mutex::default()).collect() }
+        ChunkCache { chunks: Mutex::default(), max_bytes, reads: Default::default() }
     }
 
     /// Returns the approximate memory in bytes.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use stentor_mvcc::{ChangeId, Record};
 
+use super::chunk::Chunk;
+use super::failure::{ReadFailure, ensure_kept};
+use crate::HistoryView;
 use crate::collections::span::Span;
-use crate::history::HistoryView;
-use crate::history::chunk::Chunk;
-use crate::history::failure::{ReadFailure, ensure_kept};
 use crate::watcher::Options;
 
 /// The events that a response still has to send.
@@ -63,9 +63,9 @@ impl Excerpt {
     /// Returns whether the excerpt covers all that remains, or at least enough bytes of it.
     pub(crate) fn serves(&self, remaining: &Remaining) -> bool {
         let has_enough = || {
-            let records = (self.chunk.position_of(remaining.from)..).map_while(|at| self.chunk.get(at));
+            let mut records = (self.chunk.position_of(remaining.from)..).map_while(|at| self.chunk.get(at));
             let mut bytes = 0;
-            records.into_iter().any(|record| {
+            records.any(|record| {
                 bytes += record.encoded_pair().len();
                 bytes >= remaining.enough
             })

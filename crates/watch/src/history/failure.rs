@@ -3,7 +3,7 @@
 use stentor_mvcc::Error;
 use stentor_proto::Revision;
 
-use super::HistoryView;
+use crate::HistoryView;
 use crate::integrity::InternalError;
 
 /// Reason for a failed read.

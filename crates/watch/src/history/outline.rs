@@ -6,8 +6,8 @@
 
 use stentor_mvcc::{ChangeId, Record};
 
+use super::chunk::weight;
 use crate::collections::span::Span;
-use crate::history::chunk::weight;
 use crate::outbox::EventRange;
 use crate::watcher::WatcherKey;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use stentor_mvcc::{ChangeId, Commit, Record};
 use stentor_proto::Revision;
 
-use crate::history::chunk::{Chunk, PrevKv};
-use crate::history::prev_kv_cache::PrevKvCache;
+use super::chunk::{Chunk, PrevKv};
+use super::prev_kv_cache::PrevKvCache;
 
 /// Maximum number of commits copied at a time. Bounds how long the lock is held, which blocks the writer.
 const MAX_TAKEN: usize = 64;
@@ -16,9 +16,9 @@ const MAX_TAKEN: usize = 64;
 pub(crate) struct Recent {
     commits: VecDeque<Arc<Chunk>>,
     /// Every change from this revision on is in memory.
-    oldest: Revision,
+    pub(crate) oldest: Revision,
     /// The newest reported revision.
-    newest: Revision,
+    pub(crate) newest: Revision,
     bytes: usize,
     max_bytes: usize,
     /// Replaced after a gap instead of cleared, since a read of the old store may still add to it.
@@ -83,29 +83,14 @@ impl Recent {
         self.newest = revision;
     }
 
-    /// Returns the oldest revision in memory.
-    pub(crate) fn oldest(&self) -> Revision {
-        self.oldest
-    }
-
     /// Returns the approximate memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes + self.prev_kvs.bytes()
     }
 
-    /// Returns whether all changes from `from` on are in memory, and there are any.
-    pub(crate) fn reaches(&self, from: Revision) -> bool {
-        self.oldest <= from && from <= self.newest
-    }
-
-    /// Returns the newest reported revision.
-    pub(crate) fn newest(&self) -> Revision {
-        self.newest
-    }
-
     /// Returns some commits from `from` on, if they are all in memory.
     pub(crate) fn commits(&self, from: Revision) -> Option<Vec<Arc<Chunk>>> {
-        if !self.reaches(from) {
+        if !(self.oldest..=self.newest).contains(&from) {
             return None;
         }
         let first = self.commits.partition_point(|commit| commit.to < from);

@@ -39,7 +39,7 @@ pub(crate) struct Notified {
     /// Individually recorded revisions, ascending.
     pub(crate) revisions: Vec<Revision>,
     /// If set, every revision from this one on is included as well.
-    pub(crate) all_from: Option<Revision>,
+    all_from: Option<Revision>,
 }
 
 impl Notified {

@@ -12,8 +12,7 @@ use stentor_mvcc::{ChangeId, Commit, Extension, LeftOut, Observer, Record, Store
 use stentor_proto::Revision;
 
 use crate::collections::span::Span;
-use crate::counts::{Canceled, ChangesRead, Gauges, Sent, Totals};
-use crate::history::History;
+use crate::counts::Totals;
 use crate::history::chunk::{Builder, Chunk, PrevKv};
 use crate::history::chunk_cache::ChunkCache;
 use crate::history::prev_kv_cache::PrevKvCache;
@@ -21,8 +20,9 @@ use crate::history::recent::{Continuity, Recent};
 use crate::hub::filter::{Filter, StreamId};
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
-use crate::stream::{OpenStream, SharedStream};
+use crate::stream::SharedStream;
 use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
+use crate::{Canceled, ChangesRead, Gauges, History, OpenStream, Sent};
 
 /// Size in bytes above which a commit is delivered on its own instead of being merged with its neighbours.
 const LARGE_BYTES: usize = 32 << 10;
@@ -270,7 +270,7 @@ impl Hub {
     pub(crate) fn chunk_in_memory(&self, revision: Revision, span: Option<&Span>) -> Option<Arc<Chunk>> {
         let (alone, oldest, newest) = {
             let recent = self.recent.read();
-            (recent.alone(revision, LARGE_BYTES), recent.oldest(), recent.newest())
+            (recent.alone(revision, LARGE_BYTES), recent.oldest, recent.newest)
         };
         if alone.is_some() {
             return alone;
@@ -306,7 +306,7 @@ impl Hub {
 
     /// Returns the oldest revision in memory. All later ones are in memory too.
     pub(crate) fn oldest_in_memory(&self) -> Revision {
-        self.recent.read().oldest()
+        self.recent.read().oldest
     }
 
     /// Returns the records of some changes, if all are among the recent commits.

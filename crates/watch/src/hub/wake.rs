@@ -7,8 +7,8 @@ use std::task::{Poll, Waker};
 
 use stentor_proto::Revision;
 
+use super::filter::StreamId;
 use crate::collections::revision_queue::RevisionQueue;
-use crate::hub::filter::StreamId;
 use crate::sync::{AtomicI64, Mutex};
 
 /// Up to this many streams are woken directly, since waking the task would cost as much.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use stentor_mvcc::{CompactionStep, Store};
 
-use crate::store::error::{Error, Result};
+use super::{Error, Result};
 
 /// Number of records in a step of reclaiming space. A store that is dropped waits for one step.
 const STEP_RECORDS: usize = 1000;
@@ -59,7 +59,7 @@ pub(crate) fn upkeep(store: &Arc<Store>, messages: &Receiver<Option<()>>) {
 }
 
 /// Returns the pause until the next step.
-fn step(store: &Store) -> std::result::Result<Duration, stentor_mvcc::Error> {
+fn step(store: &Store) -> Result<Duration, stentor_mvcc::Error> {
     match store.compact_step(STEP_RECORDS)? {
         CompactionStep::Worked { .. } | CompactionStep::Finished(_) => return Ok(STEP_PAUSE),
         CompactionStep::Idle if store.wants_index_checkpoint() => store.checkpoint_index()?,

@@ -6,7 +6,7 @@ use std::{fs, io};
 use stentor_mvcc::engine::EngineError;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 
-use crate::store::error::{Error, Result};
+use super::{Error, Result};
 
 /// Files or directories of which a data directory of Stentor or etcd has at least one.
 const OF_SERVER: [&str; 3] = ["member", "member.lock", "restore.snapshot"];

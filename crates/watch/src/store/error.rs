@@ -5,7 +5,7 @@ use stentor_proto::kv::InvalidKeys;
 use stentor_proto::{EtcdError, Revision};
 
 /// The result of an operation.
-pub type Result<T> = std::result::Result<T, Error>;
+pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Error of a store or a watch.
 #[derive(Debug, thiserror::Error)]

@@ -23,8 +23,7 @@ pub use stentor_proto::kv::{
     each, get, key, list, nested, put,
 };
 
-use crate::store::error::{Error, Result};
-use crate::store::watchable::WatchableStore;
+use super::{Error, Result, WatchableStore};
 
 /// A transaction; see [`WatchableStore::txn`].
 #[derive(Clone, Debug)]
@@ -62,7 +61,7 @@ impl Txn<'_> {
         Txn { body: self.body.or_else(step), ..self }
     }
 
-    /// Runs the transaction. All of its changes have one revision, and are [durable](crate#durability) when this returns.
+    /// Runs the transaction. All of its changes have one revision, and are [durable](crate::store#durability) when this returns.
     /// A condition that is not met is no error: see [`TxnOutcome::succeeded`].
     ///
     /// # Errors

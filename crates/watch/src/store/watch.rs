@@ -20,13 +20,13 @@ use prost::Message as _;
 use stentor_mvcc::Store;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::kv::{KeyRange, Namespace, WatchEvent, revision};
-use stentor_proto::mvccpb;
-use stentor_proto::{EtcdError, Revision};
+use stentor_proto::{EtcdError, Revision, mvccpb};
 
-use crate::store::background::Worker;
-use crate::store::error::{Error, Result};
-use crate::store::watchable::to_wire;
-use crate::{Hub, HubOptions, Next, Outbox, Read, StreamError, StreamOptions, WatchStream};
+use super::background::Worker;
+use super::watchable::to_wire;
+use super::{Error, Result};
+use crate::stream::OneResponse;
+use crate::{Hub, HubOptions, Next, Read, StreamError, StreamOptions, WatchStream};
 
 /// The changes of a range, in order and without gaps; see [`WatchableStore::watch`](crate::store::WatchableStore::watch).
 ///
@@ -48,7 +48,7 @@ pub struct Watch {
     received: Revision,
     events: VecDeque<WatchEvent>,
     /// The stream with its number in the registry, or why there is none.
-    stream: std::result::Result<(u64, Arc<Slot>), Option<Error>>,
+    stream: Result<(u64, Arc<Slot>), Option<Error>>,
 }
 
 /// The watches of a store. Dropping it ends them.
@@ -60,10 +60,16 @@ pub(crate) struct Watches {
 /// `None` once the store is closed. A watch may hold the mutex at that moment, but must not keep the store.
 type SharedRegistry = Mutex<Option<Registry>>;
 
-struct Registry {
+/// The parts of a store that each of its streams needs.
+#[derive(Clone)]
+struct Handles {
     store: Arc<Store>,
     hub: Arc<Hub>,
     reader: Sender<Option<Job>>,
+}
+
+struct Registry {
+    handles: Handles,
     slots: BTreeMap<u64, Arc<Slot>>,
     next: u64,
 }
@@ -75,19 +81,11 @@ type Slot = Mutex<Option<Live>>;
 
 struct Live {
     stream: WatchStream,
-    store: Arc<Store>,
-    hub: Arc<Hub>,
-    reader: Sender<Option<Job>>,
-    response: Response,
+    handles: Handles,
+    /// The response that is being received. Keeping it here makes a watch cancel safe.
+    response: OneResponse,
     is_reading: bool,
     waker: Option<Waker>,
-}
-
-/// The encoded response that is being received. Keeping it here makes a watch cancel safe.
-#[derive(Default)]
-struct Response {
-    len: Option<usize>,
-    bytes: Vec<u8>,
 }
 
 /// Result of a step of a stream.
@@ -115,8 +113,9 @@ impl Watches {
                 waker.into_iter().for_each(Waker::wake);
             }
         })?;
-        let (store, hub) = (store.clone(), Hub::new(store, HubOptions::default()));
-        let registry = Registry { store, hub, reader: reader.sender.clone(), slots: BTreeMap::new(), next: 0 };
+        let hub = Hub::new(store, HubOptions::default());
+        let handles = Handles { store: store.clone(), hub, reader: reader.sender.clone() };
+        let registry = Registry { handles, slots: BTreeMap::new(), next: 0 };
         Ok(Watches { shared: Arc::new(Mutex::new(Some(registry))), _reader: reader })
     }
 
@@ -163,7 +162,7 @@ impl Watch {
 
     /// Ends the watch after the changes that the store has now, instead of waiting for more.
     pub fn until_now(mut self) -> Watch {
-        if let Ok(now) = self.with_registry(|registry| Ok(registry.hub.tip().revision)) {
+        if let Ok(now) = self.with_registry(|registry| Ok(registry.handles.hub.revision())) {
             self.until = now;
         }
         self
@@ -219,20 +218,22 @@ impl Watch {
         if self.range.covering().is_empty() {
             return Err(Error::InvalidArgument("the range is empty"));
         }
-        self.with_registry(|Registry { store, hub, reader, slots, next }| {
-            let current = store.view().revision();
+        self.with_registry(|Registry { handles, slots, next }| {
+            let current = handles.store.view().revision();
             if self.received > current {
                 return Err(Error::FutureRevision { current });
             }
-            let mut stream = WatchStream::open(hub, StreamOptions::default());
+            let mut stream = WatchStream::open(&handles.hub, StreamOptions::default());
             let start_revision = self.received.next().get();
             let prev_kv = self.prev_kv;
             stream.create(WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() });
-            let store = store.clone();
-            let hub = hub.clone();
-            let reader = reader.clone();
-            let response = Response::default();
-            let live = Live { stream, store, hub, reader, response, is_reading: false, waker: None };
+            let live = Live {
+                stream,
+                handles: handles.clone(),
+                response: OneResponse::default(),
+                is_reading: false,
+                waker: None,
+            };
             let slot = Arc::new(Mutex::new(Some(live)));
             *next += 1;
             slots.insert(*next, slot.clone());
@@ -298,21 +299,23 @@ impl Live {
     fn step(&mut self, slot: &Arc<Slot>, cx: &mut Context<'_>) -> Poll<Result<Step>> {
         self.waker = Some(cx.waker().clone());
         while !self.is_reading {
-            let tip = self.hub.tip().revision;
+            let tip = self.handles.hub.revision();
             let is_idle = match self.stream.fill(&mut self.response) {
                 Next::Read(read) => {
                     self.is_reading = true;
-                    self.reader.send(Some((slot.clone(), read))).map_err(|_| Error::Closed)?;
+                    self.handles.reader.send(Some((slot.clone(), read))).map_err(|_| Error::Closed)?;
                     false
                 }
-                Next::Broken(StreamError::IncompleteResponse) => Err(Error::of(&self.store, EtcdError::Compacted))?,
+                Next::Broken(StreamError::IncompleteResponse) => {
+                    Err(Error::of(&self.handles.store, EtcdError::Compacted))?
+                }
                 Next::Broken(error) => Err(Error::storage(error))?,
-                Next::More if self.response.room() > 0 => return Poll::Ready(Ok(Step::Yield)),
+                Next::More if !self.response.is_complete() => return Poll::Ready(Ok(Step::Yield)),
                 Next::Full | Next::More => false,
                 Next::Idle => true,
             };
-            if self.response.room() == 0 {
-                return Poll::Ready(std::mem::take(&mut self.response).decode().map(Step::Events));
+            if self.response.is_complete() {
+                return Poll::Ready(decode(std::mem::take(&mut self.response)).map(Step::Events));
             }
             if is_idle && self.stream.poll_changed(cx).is_pending() {
                 return Poll::Ready(Ok(Step::CaughtUp(tip)));
@@ -322,30 +325,11 @@ impl Live {
     }
 }
 
-impl Response {
-    fn decode(self) -> Result<Vec<mvccpb::Event>> {
-        match WatchResponse::decode(Bytes::from(self.bytes)).map_err(Error::storage)? {
-            WatchResponse { compact_revision: at @ 1.., .. } => {
-                Err(Error::Compacted { compact_revision: revision(at) })
-            }
-            WatchResponse { canceled: true, cancel_reason, .. } => Err(Error::storage(cancel_reason)),
-            response => Ok(response.events),
-        }
-    }
-}
-
-impl Outbox for Response {
-    fn room(&self) -> usize {
-        self.len.map_or(usize::MAX, |len| len - self.bytes.len())
-    }
-
-    fn begin(&mut self, len: usize) {
-        self.len = Some(len);
-        self.bytes = Vec::with_capacity(len);
-    }
-
-    fn put(&mut self, bytes: &[u8]) {
-        self.bytes.extend_from_slice(bytes);
+fn decode(response: OneResponse) -> Result<Vec<mvccpb::Event>> {
+    match WatchResponse::decode(Bytes::from(response.bytes)).map_err(Error::storage)? {
+        WatchResponse { compact_revision: at @ 1.., .. } => Err(Error::Compacted { compact_revision: revision(at) }),
+        WatchResponse { canceled: true, cancel_reason, .. } => Err(Error::storage(cancel_reason)),
+        response => Ok(response.events),
     }
 }
 

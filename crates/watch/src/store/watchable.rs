@@ -9,10 +9,9 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::kv::{Deleted, IntoBytes, KeyRange, KeyValue, Listing, Namespace, Revision, revision};
 use stentor_proto::{KeyInterval, mvccpb};
 
-use crate::store::background::{self, Worker};
-use crate::store::error::{Error, Result};
-use crate::store::txn;
-use crate::store::watch::{Watch, Watches};
+use super::background::{self, Worker};
+use super::watch::Watches;
+use super::{Error, Result, Watch, txn};
 
 /// Maximum number of conditions of a transaction, and of operations in each branch.
 const MAX_TXN_OPS: usize = 10_000;
@@ -20,7 +19,7 @@ const MAX_TXN_OPS: usize = 10_000;
 /// Number of pairs that a scan reads at a time.
 const SCAN_PAIRS: i64 = 256;
 
-/// A key-value store with history and watches; see the [overview](crate). Cheap to clone.
+/// A key-value store with history and watches; see the [overview](crate::store). Cheap to clone.
 ///
 /// Dropping the last clone closes the store: its watches end with [`Error::Closed`], and its threads have ended and its
 /// directory is free when the drop returns.
@@ -45,7 +44,7 @@ impl WatchableStore {
     /// data, [`Error::Io`] if it can't be read or created, and [`Error::Storage`] if the store is damaged.
     #[cfg(feature = "rocksdb")]
     pub fn open(directory: impl AsRef<std::path::Path>) -> Result<WatchableStore> {
-        WatchableStore::on(crate::store::directory::open(directory.as_ref())?)
+        WatchableStore::on(super::directory::open(directory.as_ref())?)
     }
 
     /// Creates an empty store at revision 1, whose data is lost when it is closed.
@@ -106,7 +105,7 @@ impl WatchableStore {
 
     /// Iterates over a range as it is now, in key order, with few pairs in memory. It doesn't see later writes. Compacted
     /// space is not reclaimed while the iterator exists.
-    pub fn scan(&self, range: KeyRange) -> impl Iterator<Item = Result<KeyValue>> + '_ {
+    pub fn scan(&self, range: KeyRange) -> impl Iterator<Item = Result<KeyValue>> {
         let view = self.0.store.view();
         let request = |(key, range_end)| RangeRequest { key, range_end, limit: SCAN_PAIRS, ..RangeRequest::default() };
         let mut next = Some(to_wire(range.covering()).map(request));
@@ -135,7 +134,7 @@ impl WatchableStore {
         Ok(range.parts().iter().map(|part| view.count(part)).sum())
     }
 
-    /// Creates or changes a key. Returns the new revision once the write is [durable](crate#durability).
+    /// Creates or changes a key. Returns the new revision once the write is [durable](crate::store#durability).
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision> {
         let request = Namespace::default().put(txn::put(key, value))?;
         let response = self.0.store.put(request).map_err(|error| self.error(error))?;

@@ -14,10 +14,10 @@ use crate::collections::span::Span;
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::outline::{Measurement, Outline};
-use crate::hub::{Hub, Tip};
 use crate::outbox::{EncodedEvent, EventRange};
-use crate::read::{Read, Request, is_creation};
+use crate::read::{Request, is_creation};
 use crate::watcher::{Watcher, WatcherKey};
+use crate::{Hub, Read, Tip};
 
 pub(super) struct Chunks {
     hub: Arc<Hub>,

@@ -27,15 +27,15 @@ use super::synced::Synced;
 use super::unsynced::{Turn, Unsynced};
 use super::usage::Usage;
 use super::watchers::Watchers;
-use super::{Next, SharedStream, Stop, StreamError, StreamOptions};
+use super::{SharedStream, Stop};
 use crate::catch_up::{self, Way};
 use crate::collections::span::Span;
 use crate::history::failure::ReadFailure;
-use crate::hub::{Hub, Tip};
 use crate::integrity::InternalError;
-use crate::outbox::{EventRange, Outbox};
-use crate::read::{Found, ReadDone};
+use crate::outbox::EventRange;
+use crate::read::Found;
 use crate::watcher::{Notification, Options, SyncState, Watcher, WatcherKey};
+use crate::{Hub, Next, Outbox, ReadDone, StreamError, StreamOptions, Tip};
 
 /// Maximum number of steps per call of [`Core::fill`]. Each step handles a watcher or a response. Bounds how long other
 /// tasks wait.

@@ -38,16 +38,12 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use self::core::Core;
 pub use self::report::{OpenStream, StreamReport, WatcherReport, WatcherState};
-use crate::counts::Sent;
-use crate::hub::Hub;
 use crate::hub::filter::StreamId;
 use crate::hub::inbox::Inbox;
 use crate::integrity::InternalError;
-use crate::outbox::Outbox;
-use crate::read::{Read, ReadDone};
-use crate::source::Source;
 use crate::sync::Mutex;
 use crate::watcher::WatcherKey;
+use crate::{Hub, Outbox, Read, ReadDone, Sent, Source};
 
 /// Creates the response header for a revision.
 pub type HeaderFn = Arc<dyn Fn(Revision) -> ResponseHeader + Send + Sync>;
@@ -384,14 +380,14 @@ impl Drop for WatchStream {
 
 /// An outbox that takes a single response of any size.
 #[derive(Default)]
-struct OneResponse {
+pub(crate) struct OneResponse {
     len: Option<usize>,
-    bytes: Vec<u8>,
+    pub(crate) bytes: Vec<u8>,
 }
 
 impl OneResponse {
-    fn is_complete(&self) -> bool {
-        self.len.is_some_and(|len| self.bytes.len() >= len)
+    pub(crate) fn is_complete(&self) -> bool {
+        self.room() == 0
     }
 }
 
@@ -402,6 +398,7 @@ impl Outbox for OneResponse {
 
     fn begin(&mut self, len: usize) {
         self.len = Some(len);
+        self.bytes.reserve_exact(len);
     }
 
     fn put(&mut self, bytes: &[u8]) {

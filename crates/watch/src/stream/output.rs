@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use prost::Message;
 use stentor_proto::etcdserverpb::WatchResponse;
 
+use super::Stop;
 use super::chunks::Chunks;
 use super::large::LargeResponse;
 use super::reply::Reply;
-use super::{Stop, StreamError};
-use crate::outbox::Outbox;
+use crate::{Outbox, StreamError};
 
 /// Maximum number of unsent replies. Beyond it the stream takes no further requests.
 const MAX_REPLIES: usize = 16;

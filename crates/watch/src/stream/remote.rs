@@ -13,11 +13,11 @@ use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
+use super::SharedStream;
 use super::watchers::Watchers;
-use super::{SharedStream, StreamOptions};
-use crate::source::{Feed, FeedItem, PermissionCheck, Source};
 use crate::sync::Mutex;
 use crate::watcher::Watcher;
+use crate::{Feed, FeedItem, PermissionCheck, Source, StreamOptions};
 
 /// Upper bound for the bytes of a response without events, and for the bytes that an event adds beside its own.
 const HEAD_BYTES: usize = 64;

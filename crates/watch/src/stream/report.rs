@@ -12,10 +12,9 @@ use super::SharedStream;
 use super::core::Core;
 use super::watchers::Watchers;
 use crate::catch_up::Phase;
-use crate::counts::Gauges;
-use crate::hub::Hub;
 use crate::hub::inbox::Inbox;
 use crate::watcher::{SyncState, Watcher, WatcherKey};
+use crate::{Gauges, Hub};
 
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -126,7 +126,7 @@ impl Unsynced {
             if watcher.from > tip {
                 // Either it was created while the stream was being notified of a commit, which may have missed it, or
                 // an older store has replaced this one. It continues once the store reaches its cursor.
-                waiting = waiting + 1;
+                waiting += 1;
                 first = first.min(watcher.from);
             } else if lag.debt >= share {
                 lag.debt -= share;

@@ -2,8 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::counts::Sent;
-use crate::hub::Hub;
+use crate::{Hub, Sent};
 
 /// Contribution of a stream to its hub's counters. [`Usage::close`] subtracts everything that ends with the stream.
 #[derive(Default)]

@@ -6,10 +6,9 @@ mod subject;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use self::authority::{Authority, Issued};
 use self::subject::Subject;

@@ -18,7 +18,7 @@ pub(super) async fn resident_bytes(authority: &str) -> Result<u64, String> {
         stream.take(LIMIT).read_to_end(&mut answer).await?;
         std::io::Result::Ok(answer)
     };
-    let answer = tokio::time::timeout(TIMEOUT, fetch).await.map_err(|_| "timed out".to_owned())?;
+    let answer = tokio::time::timeout(TIMEOUT, fetch).await.map_err(|_| "timed out")?;
     let answer = answer.map_err(|e| e.to_string())?;
     find(&String::from_utf8_lossy(&answer)).ok_or_else(|| "the server has no such metric".to_owned())
 }

@@ -1,7 +1,7 @@
 //! Judges what the members have reported. No advice may cost data or the majority, even if it is followed blindly.
 
 use stentor_proto::EtcdError;
-use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsResponse};
+use stentor_proto::introspectionpb::DiagnosticsResponse;
 
 use super::survey::{Cluster, Server};
 use super::{Check, Finding, Status};
@@ -103,7 +103,7 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
     for server in &cluster.servers {
         // A member that refuses this client may well be healthy.
         let refusals = [EtcdError::PermissionDenied, EtcdError::UserEmpty, EtcdError::AuthFailed];
-        let is_refusal = |why: &&String| refusals.iter().any(|refusal| why.contains(&refusal.to_string()));
+        let is_refusal = |why: &&String| refusals.iter().any(|refusal| why.contains(refusal.text()));
         if let Some(refusal) = server.illness.as_ref().filter(is_refusal) {
             found.unknown(server, refusal);
         } else if let Some(illness) = &server.illness {
@@ -207,7 +207,7 @@ fn quota(cluster: &Cluster, found: &mut Findings) -> String {
 fn certificates(cluster: &Cluster, found: &mut Findings) -> String {
     let advice = "Renew it with the same CA, and copy the new files over the old ones; no restart is needed.\n\
                   With a CA of stentorctl, run `stentorctl cert renew`, and add --ca if ca.crt expires.";
-    let mut files: Vec<(Option<&Server>, &CertificateFile, u64)> = Vec::new();
+    let mut files = Vec::new();
     for (server, report) in found.reports(cluster) {
         files.extend(report.certificates.iter().map(|file| (Some(server), file, report.now_unix_ms)));
     }

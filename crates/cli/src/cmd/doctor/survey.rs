@@ -2,14 +2,12 @@
 
 use std::time::SystemTime;
 
-use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all};
 use stentor_client::raw::{Client, Error};
-use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{AuthStatusRequest, Member, MemberListRequest, StatusRequest, StatusResponse};
 use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsRequest, DiagnosticsResponse, ReplicationRequest};
-use stentor_proto::relaypb;
 use stentor_proto::relaypb::status_response::State;
+use stentor_proto::{EtcdError, relaypb};
 
 use crate::cmd::health::{self, is_on_journal};
 use crate::cmd::{UNIMPLEMENTED, cert};
@@ -143,13 +141,12 @@ async fn find(session: &Session, given: &[Server], cluster_id: u64, member: &Mem
 }
 
 fn examine<'a>(session: &'a Session, endpoint: &'a str) -> LocalBoxFuture<'a, Server> {
-    let examined = async move {
+    Box::pin(async move {
         match health::connect(session, endpoint).await {
             Ok(client) => ask(&client, endpoint).await,
             Err(why) => Server::unreachable(endpoint, why),
         }
-    };
-    examined.boxed_local()
+    })
 }
 
 async fn ask(client: &Client, endpoint: &str) -> Server {

@@ -2,8 +2,8 @@
 
 use stentor_proto::introspectionpb::WatchersResponse;
 
-use super::super::fields::Fields;
 use super::{options, state_name};
+use crate::print::fields::Fields;
 
 pub(super) fn fields(r: &WatchersResponse, f: &mut Fields) {
     f.header(r.header);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stentor_mvcc::{Attachments, LeaseId, work};
-use stentor_proto::etcdserverpb::request_op;
+use stentor_proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
@@ -130,12 +130,12 @@ impl<'a> Check<'a> {
         }
         for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
             match request {
-                Some(request_op::Request::RequestRange(range)) => {
+                Some(RequestRange(range)) => {
                     self.keys(Access::Read, &range.key, End::from_wire(&range.range_end))?;
                 }
-                Some(request_op::Request::RequestPut(put)) => self.put(put)?,
-                Some(request_op::Request::RequestDeleteRange(delete)) => self.delete(delete)?,
-                Some(request_op::Request::RequestTxn(nested)) => self.txn(nested)?,
+                Some(RequestPut(put)) => self.put(put)?,
+                Some(RequestDeleteRange(delete)) => self.delete(delete)?,
+                Some(RequestTxn(nested)) => self.txn(nested)?,
                 // An operation that this version doesn't know has no effect.
                 None => {}
             }
@@ -146,13 +146,12 @@ impl<'a> Check<'a> {
     /// Checks the keys of a lease. There may be very many, so it skips all that the permission for one of them covers.
     fn lease(&mut self, access: Access, lease: i64) -> Result<(), EtcdError> {
         let Some(lease) = LeaseId::new(lease).filter(|lease| !self.scattered.contains(lease)) else { return Ok(()) };
-        let permissions = self.permissions;
-        let attachments = self.attachments;
-        let mut next = attachments.keys_of(lease).next();
+        let mut next = self.attachments.keys_of(lease).next();
         while let Some(key) = next {
             work::add(work::LOOKUP);
             self.keys(access, key, End::Single)?;
-            next = permissions.allowed_until(access, key).and_then(|end| attachments.first_key_from(lease, end));
+            next =
+                self.permissions.allowed_until(access, key).and_then(|end| self.attachments.first_key_from(lease, end));
             if next.is_some() {
                 self.scattered.insert(lease);
             }

@@ -13,9 +13,9 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::storagepb::auth_change::Change;
 use stentor_proto::storagepb::{AuthChange, Login};
 
-use super::{Auth, PasswordHash, ROOT, Role, STATE_KEY, User, range_of, role_key, role_record, user_key, user_record};
-use crate::Answer;
+use super::{PasswordHash, ROOT, Role, STATE_KEY, User, range_of, role_key, role_record, user_key, user_record};
 use crate::tables::Group;
+use crate::{Answer, Auth};
 
 /// The records to write after a change.
 enum Changed {
@@ -42,8 +42,7 @@ pub(crate) fn change(group: &mut Group<'_>, request: &AuthChange) -> Result<Answ
     // A change of a newer version was refused when the entry was decoded.
     let Some(change) = &request.change else { return Ok(Answer::Nothing) };
     let auth = Arc::make_mut(&mut group.extension.auth);
-    let changed = auth.change(change)?;
-    let (users, roles) = match changed {
+    let (users, roles) = match auth.change(change)? {
         Changed::Nothing => return Ok(Answer::Auth(group.revision())),
         Changed::State => (Vec::new(), Vec::new()),
         Changed::Records { users, roles } => (users, roles),
@@ -112,7 +111,7 @@ impl Auth {
             return Ok(Changed::Nothing);
         }
         let root = self.user(ROOT).ok_or(EtcdError::RootUserNotExist)?;
-        if !root.roles.iter().any(|role| role == ROOT) {
+        if !root.has_role(ROOT) {
             return Err(EtcdError::RootRoleNotExist);
         }
         self.is_enabled = true;
@@ -244,12 +243,11 @@ impl Auth {
 
     /// Changes all users with a role, and returns their names.
     fn change_users_of(&mut self, role: &str, change: impl Fn(&mut User)) -> Vec<String> {
-        let has_role = |user: &User| user.roles.iter().any(|name| name == role);
         let names: Vec<String> =
-            self.users.iter().filter(|(_, user)| has_role(user)).map(|(name, _)| name.clone()).collect();
+            self.users.iter().filter(|(_, user)| user.has_role(role)).map(|(name, _)| name.clone()).collect();
         for name in &names {
-            if let Some(user) = self.users.get_mut(name) {
-                change(Arc::make_mut(user));
+            if let Ok(user) = self.user_mut(name) {
+                change(user);
             }
         }
         names

@@ -19,17 +19,17 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use prost::Message;
 use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
-use stentor_mvcc::engine::{Engine, Family};
+use stentor_mvcc::engine::Engine;
 use stentor_mvcc::{Attachments, Error};
 use stentor_proto::authpb::{self, Permission};
 use stentor_proto::storagepb::{AuthRecord, Takeover, UserRecord};
 use stentor_proto::{EtcdError, KeyInterval};
 
-pub use self::access::{Access, Request};
-pub use self::caller::{Caller, UserIdentity};
-pub(crate) use self::change::change;
-use self::permissions::Permissions;
-use crate::tables::load_rows;
+use crate::tables::{load_record, load_rows};
+pub use access::{Access, Request};
+pub use caller::{Caller, UserIdentity};
+pub(crate) use change::change;
+use permissions::Permissions;
 
 pub(crate) const STATE_KEY: &[u8] = b"auth/state";
 pub(crate) const USER_PREFIX: &[u8] = b"auth/user/";
@@ -94,6 +94,10 @@ pub(crate) struct Role {
 }
 
 impl User {
+    fn has_role(&self, name: &str) -> bool {
+        self.roles.iter().any(|role| role == name)
+    }
+
     /// Returns the bcrypt hash of the password. `None` if the user can't log in with a password.
     pub fn password_hash(&self) -> Option<&[u8]> {
         self.password_hash.as_ref().map(|hash| &hash.0[..])
@@ -181,7 +185,7 @@ impl Auth {
             Caller::User(identity) => identity,
         };
         let user = self.identify(identity)?;
-        let Some(permissions) = user.permissions.get_or_init(|| self.combine(&user.roles)) else {
+        let Some(permissions) = user.permissions.get_or_init(|| self.combine(user)) else {
             // The user has the role `root`.
             return Ok(());
         };
@@ -189,7 +193,7 @@ impl Auth {
             Request::Any => Ok(()),
             Request::Administration => Err(EtcdError::PermissionDenied),
             Request::ShowUser(shown) if *shown == &*identity.name => Ok(()),
-            Request::ShowRole(shown) if user.roles.iter().any(|role| role == shown) => Ok(()),
+            Request::ShowRole(shown) if user.has_role(shown) => Ok(()),
             Request::ShowUser(_) | Request::ShowRole(_) => Err(EtcdError::PermissionDenied),
             _ => access::Check::new(permissions, attachments).request(request),
         }
@@ -208,12 +212,12 @@ impl Auth {
         }
     }
 
-    /// Combines the permissions of roles. Returns `None` if one of them is `root`, which may do anything.
-    fn combine(&self, roles: &[String]) -> Option<Permissions> {
-        if roles.iter().any(|role| role == ROOT) {
+    /// Combines the permissions of a user's roles. Returns `None` if one of them is `root`, which may do anything.
+    fn combine(&self, user: &User) -> Option<Permissions> {
+        if user.has_role(ROOT) {
             return None;
         }
-        let roles = roles.iter().filter_map(|role| self.roles.get(role));
+        let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         Some(Permissions::of(roles.flat_map(|role| &role.permissions)))
     }
 
@@ -264,9 +268,8 @@ impl Auth {
     }
 
     fn state_record(&self) -> Vec<u8> {
-        let enabled = self.is_enabled;
-        let enabled_at_revision = self.enabled_at;
-        AuthRecord { enabled, revision: self.revision, enabled_at_revision }.encode_to_vec()
+        AuthRecord { enabled: self.is_enabled, revision: self.revision, enabled_at_revision: self.enabled_at }
+            .encode_to_vec()
     }
 }
 
@@ -295,11 +298,7 @@ fn role_record(name: &str, role: &Role) -> Vec<u8> {
 }
 
 pub(crate) fn load(engine: &dyn Engine) -> Result<Auth, Error> {
-    let mut auth = Auth::default();
-    if let Some(record) = engine.get(Family::Meta, STATE_KEY)? {
-        let record = AuthRecord::decode(record).map_err(|_| Error::inconsistent("the record of authentication"))?;
-        auth = Auth::without_users(record);
-    }
+    let mut auth = load_record(engine, STATE_KEY)?.map(Auth::without_users).unwrap_or_default();
     load_rows(engine, USER_PREFIX, "user", |_, value| auth.insert_user(UserRecord::decode(value).ok()?))?;
     load_rows(engine, ROLE_PREFIX, "role", |_, value| auth.insert_role(authpb::Role::decode(value).ok()?))?;
     Ok(auth)

@@ -77,10 +77,7 @@ impl Keys {
         for (start, end) in all {
             match keys.last_mut() {
                 Some((_, last)) if last.as_ref().is_none_or(|last| start <= *last) => {
-                    *last = match (last.take(), end) {
-                        (Some(last), Some(end)) => Some(last.max(end)),
-                        _ => None,
-                    };
+                    *last = last.take().zip(end).map(|(last, end)| last.max(end));
                 }
                 _ => keys.push((start, end)),
             }

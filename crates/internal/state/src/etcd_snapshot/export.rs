@@ -10,8 +10,8 @@ use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::storagepb::SnapshotHeader;
 
-use crate::etcd_snapshot::bbolt::Writer;
-use crate::etcd_snapshot::schema::{
+use super::bbolt::Writer;
+use super::schema::{
     ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, ChangeKey, FINISHED_COMPACTION, KEY,
     LEASE, MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACTION,
 };

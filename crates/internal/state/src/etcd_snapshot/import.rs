@@ -15,8 +15,8 @@ use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::snapshot::FORMAT;
 use stentor_proto::storagepb::{AuthRecord, LeaseRecord, SnapshotHeader, UserRecord};
 
-use crate::etcd_snapshot::bbolt::Database;
-use crate::etcd_snapshot::schema::{
+use super::bbolt::Database;
+use super::schema::{
     ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CLUSTER, CLUSTER_VERSION, ChangeKey,
     FINISHED_COMPACTION, KEY, LEASE, META, SCHEDULED_COMPACTION, STORAGE_VERSION,
 };
@@ -241,7 +241,7 @@ pub fn read_tables(file: impl Read + Seek) -> Result<TableRows, ImportError> {
 }
 
 fn is_name(name: &[u8]) -> bool {
-    std::str::from_utf8(name).is_ok()
+    str::from_utf8(name).is_ok()
 }
 
 /// Reads the small buckets of etcd.
@@ -264,7 +264,7 @@ impl<F: Read + Seek> Database<F> {
         };
         let Some(stored) = stored else { return Ok(None) };
         let parse = || {
-            let text = std::str::from_utf8(&stored).ok()?;
+            let text = str::from_utf8(&stored).ok()?;
             let mut numbers = text.split('.').map(|number| number.parse::<u64>().ok());
             Some((text, (numbers.next()??, numbers.next()??)))
         };

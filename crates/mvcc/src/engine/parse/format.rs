@@ -20,7 +20,7 @@ pub fn line(Format { version, has_log }: Format) -> String {
 
 /// Parses the content of the file. Returns `None` unless it is a complete, valid line.
 pub fn parse(content: &[u8]) -> Option<Format> {
-    let rest = std::str::from_utf8(content).ok()?.strip_suffix('\n')?.strip_prefix(PREFIX)?;
+    let rest = str::from_utf8(content).ok()?.strip_suffix('\n')?.strip_prefix(PREFIX)?;
     let (digits, has_log) = rest.strip_suffix(WITHOUT_LOG).map_or((rest, true), |digits| (digits, false));
     let version = digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())??;
     Some(Format { version, has_log })

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use stentor_proto::durable;
 
-use super::super::parse::format::{self, Format};
-use super::super::{BlobWriter, EngineError};
 use super::errors::io_error;
 use super::manifest::{NOTE_FILE, Note};
 use super::trash::Intake;
+use crate::engine::parse::format::{self, Format};
+use crate::engine::{BlobWriter, EngineError};
 
 /// The file with the format version. Written before anything else.
 const FORMAT_FILE: &str = "FORMAT";
@@ -24,7 +24,7 @@ const SYNC_BYTES: usize = 4 << 20;
 pub(super) struct Directory {
     path: PathBuf,
     /// True if there has never been a database.
-    is_new: bool,
+    pub(super) is_new: bool,
     /// Set once the database is open, so that a failed attempt changes nothing.
     note: Mutex<Option<Note>>,
     /// Held while a blob is opened or replaced.
@@ -55,14 +55,14 @@ impl Directory {
     /// when it is created. With `must_exist`, a directory without a database is damaged.
     pub(super) fn open(path: &Path, has_log: bool, must_exist: bool) -> Result<Directory, EngineError> {
         let lost = || EngineError::Corrupt(format!("{} is missing or has lost its files", path.display()));
-        if must_exist && !path.try_exists().map_err(|e| io_error("find", path, &e))? {
+        if must_exist && !path.try_exists().map_err(io_error("find", path))? {
             return Err(lost());
         }
         create(path)?;
-        let path = path.canonicalize().map_err(|e| io_error("find", path, &e))?;
+        let path = path.canonicalize().map_err(io_error("find", path))?;
         let format = path.join(FORMAT_FILE);
         let files = Files::list(&path)?;
-        if !format.try_exists().map_err(|e| io_error("find", &format, &e))? {
+        if !format.try_exists().map_err(io_error("find", &format))? {
             if let Some(file) = files.of_a_database {
                 return Err(EngineError::Corrupt(format!(
                     "{} has {file} but no file {FORMAT_FILE}: it was lost, or this is the RocksDB database of another \
@@ -73,7 +73,7 @@ impl Directory {
                 return Err(lost());
             }
             let line = format::line(Format { version: VERSION, has_log });
-            durable::replace(&format, line.as_bytes(), 0o666).map_err(|e| io_error("write", &format, &e))?;
+            durable::replace(&format, line.as_bytes(), 0o666).map_err(io_error("write", &format))?;
         }
         let found = read_format(&format)?;
         let lock = lock(&format)?;
@@ -89,16 +89,11 @@ impl Directory {
         Ok(Directory { path, is_new, note: Mutex::new(None), blobs: Mutex::new(()), _lock: lock })
     }
 
-    /// Returns whether a database may be created.
-    pub(super) fn is_new(&self) -> bool {
-        self.is_new
-    }
-
     /// Records durably that the directory has a database, which is open now.
     pub(super) fn opened(&self) -> Result<(), EngineError> {
         self.note.lock().insert(Note::default()).advance(&self.path)?;
         let path = self.path.join(NOTE_FILE);
-        durable::sync(&path).map_err(|e| io_error("sync", &path, &e))?;
+        durable::sync(&path).map_err(io_error("sync", &path))?;
         sync_directory(&self.path)
     }
 
@@ -134,7 +129,7 @@ impl Directory {
         let failed = |error| {
             // The earlier blob remains. A leftover temporary file only takes space, and is overwritten the next time.
             let _ = fs::remove_file(&temporary);
-            io_error("write", &temporary, &error)
+            io_error("write", &temporary)(error)
         };
         run().map_err(failed)?;
         let _no_reader_between = self.blobs.lock();
@@ -148,21 +143,21 @@ impl Directory {
         match File::open(&path).and_then(|file| file.lock_shared().map(|()| file)) {
             Ok(file) => Ok(Some(file)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(io_error("open", &path, &error)),
+            Err(error) => Err(io_error("open", &path)(error)),
         }
     }
 
     /// Returns the total size of all files in bytes.
     pub(super) fn size(&self) -> Result<u64, EngineError> {
-        let failed = |e: &io::Error| io_error("list", &self.path, e);
+        let failed = io_error("list", &self.path);
         let mut total = 0;
-        for entry in fs::read_dir(&self.path).map_err(|e| failed(&e))? {
+        for entry in fs::read_dir(&self.path).map_err(failed)? {
             match entry.and_then(|entry| entry.metadata()) {
                 Ok(metadata) if metadata.is_file() => total += metadata.len(),
                 Ok(_) => {}
                 // RocksDB deletes files at any time.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(failed(&error)),
+                Err(error) => return Err(failed(error)),
             }
         }
         Ok(total)
@@ -201,8 +196,8 @@ struct Files {
 impl Files {
     fn list(path: &Path) -> Result<Files, EngineError> {
         let mut files = Files::default();
-        for entry in fs::read_dir(path).map_err(|e| io_error("list", path, &e))? {
-            let entry = entry.map_err(|e| io_error("list", path, &e))?;
+        for entry in fs::read_dir(path).map_err(io_error("list", path))? {
+            let entry = entry.map_err(io_error("list", path))?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_used_log = name.ends_with(".log") && entry.metadata().is_ok_and(|log| log.len() > 0);
             let shows_use = name == NOTE_FILE || name.ends_with(".sst") || is_used_log;
@@ -225,16 +220,16 @@ fn create(path: &Path) -> Result<(), EngineError> {
     if path.is_dir() {
         return Ok(());
     }
-    fs::create_dir_all(path).map_err(|e| io_error("make directory", path, &e))?;
+    fs::create_dir_all(path).map_err(io_error("make directory", path))?;
     sync_directory(durable::parent(path))
 }
 
 fn sync_directory(path: &Path) -> Result<(), EngineError> {
-    durable::sync(path).map_err(|e| io_error("sync directory", path, &e))
+    durable::sync(path).map_err(io_error("sync directory", path))
 }
 
 fn read_format(path: &Path) -> Result<Format, EngineError> {
-    let content = fs::read(path).map_err(|e| io_error("read", path, &e))?;
+    let content = fs::read(path).map_err(io_error("read", path))?;
     match format::parse(&content) {
         Some(found @ Format { version: VERSION, .. }) => Ok(found),
         Some(Format { version: found, .. }) if found > VERSION => {
@@ -251,10 +246,10 @@ fn read_format(path: &Path) -> Result<Format, EngineError> {
 fn lock(path: &Path) -> Result<Lock, EngineError> {
     // RocksDB's own lock is taken too late: earlier steps could interfere with an open database.
     // NFS grants an exclusive lock only on a file that is open for writing.
-    let file = File::options().write(true).open(path).map_err(|e| io_error("open", path, &e))?;
+    let file = File::options().write(true).open(path).map_err(io_error("open", path))?;
     match file.try_lock() {
         Ok(()) => Ok(Lock(file)),
         Err(TryLockError::WouldBlock) => Err(EngineError::Locked(format!("{} is locked", path.display()))),
-        Err(TryLockError::Error(error)) => Err(io_error("lock", path, &error)),
+        Err(TryLockError::Error(error)) => Err(io_error("lock", path)(error)),
     }
 }

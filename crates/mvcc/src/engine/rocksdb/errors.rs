@@ -7,8 +7,8 @@ use std::{io, thread};
 
 use ::rocksdb::ErrorKind;
 
-use super::super::EngineError;
-use super::super::error::TOO_MANY_FILES;
+use crate::engine::EngineError;
+use crate::engine::error::TOO_MANY_FILES;
 
 /// Texts of ENOSPC, and of a compaction that RocksDB postpones because there is too little space for it.
 const NO_SPACE: [&str; 2] = ["No space left on device", "Compaction too large"];
@@ -71,8 +71,9 @@ pub(super) fn from_text(text: String) -> EngineError {
     }
 }
 
-pub(super) fn io_error(doing: &str, path: &Path, error: &io::Error) -> EngineError {
-    match EngineError::from_io(&format!("{doing} {}", path.display()), error) {
+/// Returns a function that describes the failure of an operation on a file.
+pub(super) fn io_error(doing: &str, path: &Path) -> impl Fn(io::Error) -> EngineError + Copy {
+    move |error| match EngineError::from_io(&format!("{doing} {}", path.display()), &error) {
         EngineError::Io(text) if stays_unreadable(path) => EngineError::Corrupt(text),
         error => error,
     }

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use ::rocksdb::{IngestExternalFileOptions, SstFileWriter};
 
-use super::super::{EngineError, Entry, Family};
 use super::RocksDbEngine;
 use super::errors::engine_error;
 use super::options::table_options;
+use crate::engine::{EngineError, Entry, Family};
 
 /// Size in bytes of the entries in a table. Compactions write tables of this size too.
 pub(super) const TABLE_BYTES: usize = 64 << 20;

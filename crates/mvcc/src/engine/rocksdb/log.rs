@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use ::rocksdb::{InfoLogger, LogLevel};
 use parking_lot::Mutex;
 
-use super::super::EngineError;
-use super::super::failure::Failure;
 use super::errors::{from_text, is_no_space};
 use super::trash::Intake;
+use crate::engine::EngineError;
+use crate::engine::failure::Failure;
 
 /// Time for which an ENOSPC error counts as current: RocksDB retries every five seconds.
 const FULL_TIME: Duration = Duration::from_secs(10);

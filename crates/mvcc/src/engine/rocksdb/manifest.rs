@@ -8,9 +8,9 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
-use super::super::EngineError;
-use super::super::parse::log::complete_len;
 use super::errors::io_error;
+use crate::engine::EngineError;
+use crate::engine::parse::log::complete_len;
 
 /// The file with the note. Once it exists, the database has been created.
 pub(super) const NOTE_FILE: &str = "STENTOR-MANIFEST";
@@ -96,7 +96,7 @@ impl Note {
             *self = next;
             Ok(())
         };
-        run().map_err(|e| io_error("write", &path, &e))
+        run().map_err(io_error("write", &path))
     }
 }
 
@@ -118,6 +118,6 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, EngineError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io_error("read", path, &error)),
+        Err(error) => Err(io_error("read", path)(error)),
     }
 }

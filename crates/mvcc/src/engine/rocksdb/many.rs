@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use ::rocksdb::{ColumnFamily, DBRawIterator, ReadOptions};
 use parking_lot::Mutex;
 
-use super::super::{EngineError, Family, VisitValue};
 use super::RocksDbEngine;
+use crate::engine::{EngineError, Family, VisitValue};
 
 /// A key of history.
 type Key = [u8; 12];
@@ -267,7 +267,7 @@ impl<'a> Many<'a> {
             while at.is_some_and(|at| at < target && steps + at.distance(target).min(NEAR) <= STEPS) {
                 iterator.next();
                 at = position(iterator);
-                steps = steps + 1;
+                steps += 1;
             }
             if at.is_none_or(|at| at < target) {
                 // Seeking would clear the error of a step.

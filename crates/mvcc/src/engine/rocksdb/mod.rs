@@ -110,12 +110,12 @@ impl RocksDbEngine {
         if_missing: IfMissing,
     ) -> Result<RocksDbEngine, EngineError> {
         let directory = Directory::open(path, options.write_ahead_log, if_missing == IfMissing::Fail)?;
-        database.create_if_missing(directory.is_new());
-        database.create_missing_column_families(directory.is_new());
+        database.create_if_missing(directory.is_new);
+        database.create_missing_column_families(directory.is_new);
         let failed = Failure::default();
         let background = BackgroundError::new(failed.clone());
         let trash = Trash::start(directory.path(), options.trash_descriptors().into())
-            .map_err(|error| io_error("start a thread for", directory.path(), &error))?;
+            .map_err(io_error("start a thread for", directory.path()))?;
         database.set_info_logger(background.logger(trash.intake().clone()));
         let open = |database: &::rocksdb::Options| {
             DB::open_cf_descriptors(database, directory.path(), options.families()).map_err(engine_error)
@@ -170,7 +170,7 @@ impl RocksDbEngine {
                 Ok(file) if file.len() == table.size as u64 => continue,
                 Ok(file) => format!("has {} bytes instead of {}", file.len(), table.size),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
-                Err(error) => return Err(io_error("find", &path, &error)),
+                Err(error) => return Err(io_error("find", &path)(error)),
             };
             // RocksDB may have merged it into another table meanwhile.
             if tables()?.iter().any(|live| live.name == table.name) {

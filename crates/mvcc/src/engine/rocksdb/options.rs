@@ -4,7 +4,7 @@ use ::rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Options as DbOptions,
 };
 
-use super::super::Family;
+use crate::engine::Family;
 
 /// Maximum number of overlapping tables. Each one makes reads slower.
 const L0_STOP: i32 = 36;

@@ -5,9 +5,9 @@ use std::iter;
 use ::rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 use bytes::Bytes;
 
-use super::super::{EngineError, Family, Read, Scan, VisitValue, Visitor};
 use super::RocksDbEngine;
 use super::many::has_waited;
+use crate::engine::{EngineError, Family, Read, Scan, VisitValue, Visitor};
 
 impl RocksDbEngine {
     pub(super) fn get_with(

@@ -10,10 +10,10 @@ use std::{fs, io, mem};
 
 use ::rocksdb::{BlockBasedOptions, DB, DEFAULT_COLUMN_FAMILY_NAME, Direction, IteratorMode, LiveFile};
 
-use super::super::{Batch, Durability, Engine, EngineError, Family};
 use super::errors::{engine_error, io_error};
 use super::manifest::Note;
 use super::options::family_name;
+use crate::engine::{Batch, Durability, Engine, EngineError, Family};
 
 /// Size in bytes of the batches in which entries are copied.
 const BATCH_BYTES: usize = 1 << 20;
@@ -56,7 +56,7 @@ impl Remains {
             }
             Ok(())
         };
-        link_tables().map_err(|error| io_error("link the tables of", path, &error))?;
+        link_tables().map_err(io_error("link the tables of", path))?;
         Ok(Remains { listed, intact: repair(scratch).map_err(engine_error)? })
     }
 

@@ -7,9 +7,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::super::EngineError;
-use super::super::parse::log::{first_bad_record, has_hole};
 use super::errors::io_error;
+use crate::engine::EngineError;
+use crate::engine::parse::log::{first_bad_record, has_hole};
 
 /// Returns whether all logs in a directory are valid except for the end of the last one, and that end was torn.
 pub(super) fn is_torn(directory: &Path) -> Result<bool, EngineError> {
@@ -25,12 +25,12 @@ pub(super) fn is_torn(directory: &Path) -> Result<bool, EngineError> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, EngineError> {
-    fs::read(path).map_err(|e| io_error("read", path, &e))
+    fs::read(path).map_err(io_error("read", path))
 }
 
 /// Returns the non-empty logs, oldest first.
 fn logs(directory: &Path) -> Result<Vec<PathBuf>, EngineError> {
-    let failed = |error| io_error("list", directory, &error);
+    let failed = io_error("list", directory);
     let mut logs = Vec::new();
     for entry in fs::read_dir(directory).map_err(failed)? {
         let entry = entry.map_err(failed)?;

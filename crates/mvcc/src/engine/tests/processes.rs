@@ -86,7 +86,7 @@ fn write_until_killed(engine: &RocksDbEngine) {
 
 /// Returns the stored progress, after checking that exactly the batches up to it exist.
 fn progress(engine: &RocksDbEngine) -> u64 {
-    let n = engine.get(Meta, b"n").unwrap().map_or(0, |n| std::str::from_utf8(&n).unwrap().parse().unwrap());
+    let n = engine.get(Meta, b"n").unwrap().map_or(0, |n| str::from_utf8(&n).unwrap().parse().unwrap());
     let expected: Vec<String> = (1..=n).map(|n| format!("{n:08}")).collect();
     assert_eq!(keys(engine, History, "", None), expected.join(" "), "the families are inconsistent");
     n
@@ -211,7 +211,7 @@ fn check_refusal(engine: &RocksDbEngine, error: &EngineError) {
 
 fn persisted(engine: &RocksDbEngine) -> u64 {
     let n = engine.get_persisted(Meta, b"n").unwrap();
-    n.map_or(0, |n| std::str::from_utf8(&n).unwrap().parse().unwrap())
+    n.map_or(0, |n| str::from_utf8(&n).unwrap().parse().unwrap())
 }
 
 /// Fills a disk in a child process that is limited by `shell`. Returns the last durable write and the error, or `None`

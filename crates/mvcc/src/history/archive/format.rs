@@ -17,7 +17,6 @@ use stentor_proto::{KeyInterval, RangeEnd, Revision};
 
 use crate::engine::{Batch, Entry, Family, Read};
 use crate::history::Stamp;
-use crate::history::error::unreadable;
 use crate::key_index::KeyChange;
 use crate::{ChangeId, Error, Record};
 
@@ -137,7 +136,7 @@ fn stored_bytes(encoded: &[u8], entry: &[u8]) -> u64 {
 /// Returns the record of a change, if the archive has it.
 pub(crate) fn record(engine: &dyn Read, id: ChangeId) -> Result<Option<Record>, Error> {
     let stored = engine.get(Family::History, &id.to_bytes())?;
-    stored.map(|bytes| Record::decode(id, bytes).map_err(|cause| unreadable(id, cause))).transpose()
+    stored.map(|bytes| Record::decode(id, bytes).map_err(|cause| Error::unreadable(id, cause))).transpose()
 }
 
 /// Iterates over the records from `from` to before `before`.
@@ -147,11 +146,7 @@ pub(crate) fn records(
     before: ChangeId,
 ) -> Result<impl Iterator<Item = Result<Record, Error>>, Error> {
     let scan = engine.scan(Family::History, &from.to_bytes(), Some(&before.max(from).to_bytes()))?;
-    Ok(scan.map(|entry| {
-        let (id, bytes) = entry?;
-        let id = ChangeId::from_bytes(&id).ok_or_else(|| malformed(&id))?;
-        Record::decode(id, bytes).map_err(|cause| unreadable(id, cause))
-    }))
+    Ok(scan.map(|entry| Record::from_entry(entry?)))
 }
 
 /// Iterates over the changes of a key up to a revision, newest first.
@@ -181,7 +176,7 @@ pub(crate) fn index_position(key: &[u8], at: Revision) -> Vec<u8> {
 }
 
 /// Returns the position in the index after all changes of a key.
-pub(crate) fn after_key(key: &[u8]) -> Vec<u8> {
+fn after_key(key: &[u8]) -> Vec<u8> {
     let mut position = escaped(key);
     position.extend([0, 1]);
     position

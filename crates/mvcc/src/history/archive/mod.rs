@@ -28,8 +28,8 @@ pub use disk::{ArchiveDisk, MemoryDisk, Space};
 use format::{Extent, Update};
 use writer::Writer;
 
-use crate::history::timeline::oldest_from;
-use crate::history::{Error, Stamp, Timeline};
+use super::timeline::oldest_from;
+use super::{Error, Stamp, Timeline};
 
 /// Time for which an archive that fails still holds the store's history, so that a short failure leaves no gap.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);

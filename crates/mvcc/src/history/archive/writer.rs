@@ -6,12 +6,11 @@ use std::time::Duration;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::ArchiveAges;
 
+use super::ages;
 use super::format::{self, Extent, Seal, Update};
-use super::{ArchiveError, Retention, Space, ages};
 use crate::engine::{Durability, Engine, EngineError, Family};
-use crate::history::Stamp;
-use crate::history::error::unreadable;
 use crate::history::timeline::replaced;
+use crate::history::{ArchiveError, Retention, Space, Stamp};
 use crate::{ChangeId, Record, View};
 
 /// Maximum number of changes that a step copies or removes.
@@ -162,7 +161,7 @@ impl Writer {
                 break;
             }
             if let Some(earlier) = replaced(&record)? {
-                update.remove(&format::record(engine, earlier)?.ok_or_else(|| unreadable(earlier, "it is missing"))?);
+                update.remove(&format::record(engine, earlier)?.ok_or_else(|| crate::Error::missing(earlier))?);
             }
             // A put that a later change in the archive has replaced is removed with that change.
             if record.is_delete() || self.newest_change(&record)? == Some(record.id) {

@@ -3,10 +3,9 @@
 use bytes::Bytes;
 use stentor_proto::Revision;
 
-use super::Timeline;
 use crate::history::page::PageBuilder;
 use crate::history::tree::{Child, keys_from};
-use crate::history::{Error, Page};
+use crate::history::{Error, Page, Timeline};
 
 /// Maximum number of keys that are examined to count a prefix. Only the store's index has counts, not the archive's.
 const MAX_COUNTED: usize = 1_000;

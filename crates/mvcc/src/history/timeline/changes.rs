@@ -2,10 +2,10 @@
 
 use stentor_proto::{KeyInterval, Revision};
 
-use super::{Timeline, replaced};
+use super::replaced;
 use crate::history::archive::format;
 use crate::history::page::{PageBuilder, size};
-use crate::history::{Error, Page};
+use crate::history::{Error, Page, Timeline};
 use crate::{ChangeId, Record};
 
 /// A change with the put that it has replaced.

@@ -6,11 +6,10 @@ use std::iter;
 use bytes::Bytes;
 use stentor_proto::{KeyInterval, Revision};
 
-use super::Timeline;
 use crate::ChangeId;
 use crate::engine::{Family, Read, Scan};
-use crate::history::Error;
 use crate::history::archive::format;
+use crate::history::{Error, Timeline};
 use crate::key_index::KeyChange;
 
 /// Number of index entries that are skipped one by one. Starting another scan costs about as much.
@@ -27,11 +26,11 @@ impl<'a> Timeline<'a> {
         range: &KeyInterval,
         at: Revision,
     ) -> Result<impl Iterator<Item = Result<KeyState, Error>> + use<'a>, Error> {
-        let archived = self.archive_at(at).map(|archive| ArchivedKeys::new(archive, range, at)).transpose()?;
+        let mut archived = self.archive_at(at).map(|archive| ArchivedKeys::new(archive, range, at)).transpose()?;
         // A key without archived changes was the same until just before the compacted revision.
         let stored = self.view.index().range(range, at.max(self.compacted.previous()));
         let stored = stored.map(|(key, found)| Ok((Bytes::copy_from_slice(key), Some(found.change))));
-        let joined = join(archived.into_iter().flatten(), stored);
+        let joined = join(iter::from_fn(move || archived.as_mut()?.next().transpose()), stored);
         Ok(joined.map(|joined| joined.map(|(key, archived, stored)| (key, archived.or(stored).flatten()))))
     }
 }
@@ -60,7 +59,7 @@ pub(super) fn join<T>(
     })
 }
 
-/// Iterator over the keys that have changes in the archive.
+/// Reads the keys that have changes in the archive.
 struct ArchivedKeys<'a> {
     archive: &'a dyn Read,
     at: Revision,
@@ -102,19 +101,11 @@ impl<'a> ArchivedKeys<'a> {
         self.advance()
     }
 
-    fn state_of(&mut self, key: Bytes) -> Result<KeyState, Error> {
+    fn next(&mut self) -> Result<Option<KeyState>, Error> {
+        let Some((key, _)) = self.current.clone() else { return Ok(None) };
         self.skip_to(&key, self.at)?;
         let put = self.change_of(&key).filter(|change| !change.tombstone).map(|change| change.id);
         self.skip_to(&key, Revision::ZERO)?;
-        Ok((key, put))
-    }
-}
-
-impl Iterator for ArchivedKeys<'_> {
-    type Item = Result<KeyState, Error>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let (key, _) = self.current.clone()?;
-        Some(self.state_of(key))
+        Ok(Some((key, put)))
     }
 }

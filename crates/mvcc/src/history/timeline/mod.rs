@@ -20,15 +20,15 @@ pub use search::{Match, Search, Searched};
 pub(crate) use time::oldest_from;
 pub use time::{CLOCK_TOLERANCE_MS, Resolved, Stamp};
 
-use crate::history::Error;
-use crate::history::archive::format::{self, Extent};
+use super::Error;
+use super::archive::format::{self, Extent};
 
 /// The history of a store up to a [`View`]. Get one that includes compacted history from
 /// [`Archive::read`](crate::history::Archive::read).
 ///
 /// Methods that return a [`Page`](crate::history::Page) take the maximum number of its items as `limit`. All methods return
 /// [`Error::Store`] if the store or the archive can't be read, and those that read at a revision return
-/// [`Error::Skipped`] if the store has jumped over it. The [crate](crate) has an example.
+/// [`Error::Skipped`] if the store has jumped over it. The [module](super) has an example.
 pub struct Timeline<'a> {
     view: &'a View,
     /// The store has the changes from this revision on, and the archive has earlier ones.

@@ -3,11 +3,10 @@
 use bytes::Bytes;
 use stentor_proto::{KeyInterval, Revision};
 
-use super::Timeline;
 use super::keys::join;
 use crate::Record;
 use crate::history::page::{PageBuilder, size};
-use crate::history::{Error, Page};
+use crate::history::{Error, Page, Timeline};
 
 /// A key whose value or lease differs between two revisions.
 #[derive(Clone, Debug, PartialEq, Eq)]

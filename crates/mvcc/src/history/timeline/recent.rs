@@ -5,10 +5,9 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use stentor_proto::{KeyInterval, Revision};
 
-use super::{Change, Timeline};
 use crate::history::archive::format;
 use crate::history::page::{PageBuilder, size};
-use crate::history::{Error, Page};
+use crate::history::{Change, Error, Page, Timeline};
 use crate::{ChangeId, work};
 
 impl Timeline<'_> {

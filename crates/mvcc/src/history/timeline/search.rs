@@ -4,9 +4,8 @@ use bytes::Bytes;
 use memchr::memmem::Finder;
 use stentor_proto::{KeyInterval, Revision};
 
-use super::Timeline;
 use crate::history::page::{PageBuilder, size};
-use crate::history::{Error, Page};
+use crate::history::{Error, Page, Timeline};
 use crate::{Record, work};
 
 /// Parameters of [`Timeline::search`].

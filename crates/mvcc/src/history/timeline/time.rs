@@ -9,9 +9,8 @@
 use stentor_proto::Revision;
 use stentor_proto::storagepb::ClockJump;
 
-use super::Timeline;
 use crate::View;
-use crate::history::Error;
+use crate::history::{Error, Timeline};
 
 /// Difference in milliseconds up to which two clocks agree.
 pub const CLOCK_TOLERANCE_MS: i64 = 1_000;

@@ -16,7 +16,8 @@ const MAX_SPLITS: usize = 8;
 
 /// The prefixes whose children are rows: the requested one, and those below it that are split.
 pub(super) struct Levels<'a> {
-    range: KeyInterval,
+    /// The keys with the requested prefix.
+    pub(super) range: KeyInterval,
     /// Sorted, so a level comes after those that contain it.
     levels: Vec<&'a [u8]>,
 }
@@ -34,11 +35,6 @@ impl<'a> Levels<'a> {
         levels.sort_unstable();
         levels.dedup();
         Levels { range, levels }
-    }
-
-    /// Returns the keys with the requested prefix.
-    pub(super) fn range(&self) -> &KeyInterval {
-        &self.range
     }
 
     /// Returns whether the requested prefix is the empty one.

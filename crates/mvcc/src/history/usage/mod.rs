@@ -23,9 +23,9 @@ use levels::Levels;
 use parts::Parts;
 use size::Part;
 
+use super::Error;
+use super::tree::Child;
 use crate::View;
-use crate::history::Error;
-use crate::history::tree::Child;
 pub use watchers::watched;
 use writes::RecentWrites;
 
@@ -53,7 +53,7 @@ pub struct Figure {
 impl AddAssign for Figure {
     fn add_assign(&mut self, other: Figure) {
         self.value = self.value.saturating_add(other.value);
-        self.is_estimate = self.is_estimate || other.is_estimate;
+        self.is_estimate |= other.is_estimate;
     }
 }
 
@@ -130,7 +130,7 @@ pub fn usage(
     let writes = RecentWrites::sample(view, now_unix_ms, clock_jumps)?;
     let mut activity = BTreeMap::<&[u8], Activity>::new();
     let mut rest = Activity::default();
-    for key in writes.keys().filter(|key| levels.range().contains(key)) {
+    for key in writes.keys.iter().filter(|key| levels.range.contains(key)) {
         activity.entry(levels.row_of(key).name).or_default().writes += 1;
     }
     for member in watchers {
@@ -166,7 +166,8 @@ pub fn usage(
         rows.push(usage(Child { name, ..levels.row_of(name) }, *part, activity.remove(name).unwrap_or_default()));
     }
     for other in activity.values() {
-        rest = Activity { writes: rest.writes + other.writes, watchers: rest.watchers + other.watchers };
+        rest.writes += other.writes;
+        rest.watchers += other.watchers;
     }
     let others = usage(Child { name: prefix, is_prefix: true }, parts.others, rest);
     let mut total = others.clone();

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use crate::View;
 
+use super::ROWS_PER_FIGURE;
 use super::levels::Levels;
 use super::size::Part;
-use super::{Figure, Precision, ROWS_PER_FIGURE};
-use crate::history::Error;
+use crate::history::{Error, Figure, Precision};
 
 /// Limits of each attempt at a sample: the number of versions, and their expected size in bytes.
 const ATTEMPTS: [(u64, u64); 3] = [(1 << 10, 16 << 20), (1 << 14, 64 << 20), (1 << 18, 256 << 20)];
@@ -82,9 +82,9 @@ impl<'a> Parts<'a> {
         let mut rows: BTreeMap<_, _> = wanted.iter().map(|name| (*name, Part::default())).collect();
         let mut largest = FIGURES.map(|_| BinaryHeap::new());
         let mut all = Part::default();
-        let mut entries = view.index().entries_in(levels.range()).peekable();
+        let mut entries = view.index().entries_in(&levels.range).peekable();
         // A row must be counted before it is measured, so a second iterator follows the first one.
-        let mut again = view.index().entries_in(levels.range());
+        let mut again = view.index().entries_in(&levels.range);
         while let Some(row) = entries.peek().map(|entry| levels.row_of(entry.key())) {
             let mut part = Part::default();
             let mut length = 0;
@@ -149,7 +149,7 @@ impl<'a> Parts<'a> {
             part.measure(view, &mut view.index().entries_in(&levels.row_of(name).range()), &reads)?;
         }
         if self.others.versions() > 0 {
-            let entries = view.index().entries_in(levels.range());
+            let entries = view.index().entries_in(&levels.range);
             let mut others = entries.filter(|entry| !self.rows.contains_key(levels.row_of(entry.key()).name));
             self.others.measure(view, &mut others, &reads)?;
         }
@@ -174,8 +174,8 @@ impl<'a> Parts<'a> {
             for size in [&mut part.current_bytes, &mut part.history_bytes].into_iter().filter(|size| size.is_estimate) {
                 // Scaling by the remainder keeps rounding errors out of the sum.
                 let scaled = scale(size.value, rest, estimated);
-                estimated = estimated - size.value;
-                rest = rest - scaled;
+                estimated -= size.value;
+                rest -= scaled;
                 size.value = scaled;
             }
             part.bytes.value = scale(part.bytes.value, part.current_bytes.value, unscaled);

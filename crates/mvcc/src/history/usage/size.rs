@@ -4,8 +4,8 @@ use std::ops::AddAssign;
 
 use prost::encoding::encoded_len_varint;
 
-use super::{Figure, sample_positions};
-use crate::history::Error;
+use super::sample_positions;
+use crate::history::{Error, Figure};
 use crate::key_index::{KeyChange, KeyEntry};
 use crate::{ChangeId, View, work};
 

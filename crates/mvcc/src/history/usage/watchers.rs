@@ -19,7 +19,7 @@ pub fn watched(view: &View, prefix: &[u8], watchers: impl FnOnce(&mut dyn FnMut(
     let mut rows = BTreeMap::<Vec<u8>, u64>::new();
     let mut all = WatchedRanges::default();
     watchers(&mut |range| {
-        if !covers(levels.range(), range) {
+        if !covers(&levels.range, range) {
             return;
         }
         let Some(row) = levels.row_around(range) else {

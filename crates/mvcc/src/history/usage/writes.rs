@@ -4,9 +4,9 @@ use bytes::Bytes;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::ClockJump;
 
-use super::{Figure, sample_positions};
+use super::sample_positions;
 use crate::View;
-use crate::history::{Error, Timeline};
+use crate::history::{Error, Figure, Timeline};
 
 /// Period over which rates are measured, in milliseconds.
 const WINDOW_MS: u64 = 10_000;
@@ -19,7 +19,8 @@ const MAX_CHANGES_PER_REVISION: usize = 128;
 
 /// A sample of the most recent changes.
 pub(super) struct RecentWrites {
-    keys: Vec<Bytes>,
+    /// The keys of the sampled changes.
+    pub(super) keys: Vec<Bytes>,
     /// Number of changes that each sampled one stands for.
     weight: f64,
     window_ms: u64,
@@ -52,11 +53,6 @@ impl RecentWrites {
         }
         let weight = (revisions as f64 / MAX_REVISIONS as f64).max(1.0);
         Ok(RecentWrites { keys, weight, window_ms, is_estimate })
-    }
-
-    /// Iterates over the keys of the sampled changes.
-    pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.keys.iter().map(|key| &key[..])
     }
 
     /// Converts a number of sampled changes to a rate.

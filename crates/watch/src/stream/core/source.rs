@@ -7,12 +7,11 @@ use stentor_proto::Revision;
 
 use super::{Core, Work};
 use crate::history::failure::ReadFailure;
-use crate::hub::Tip;
-use crate::source::FeedItem;
+use crate::stream::SharedStream;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;
-use crate::stream::{SharedStream, StreamError};
 use crate::watcher::{Notification, SyncState, Watcher, WatcherKey};
+use crate::{FeedItem, StreamError, Tip};
 
 impl Core {
     /// Returns the watchers that receive their events from the source.

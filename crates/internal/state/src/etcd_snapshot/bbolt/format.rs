@@ -7,7 +7,7 @@
 //! The tree at [`Meta::root`] contains the buckets: each value begins with the root page of the bucket's own tree and a
 //! sequence number. Small buckets have the root page 0, and their only node follows in the value.
 //!
-//! Numbers have the byte order of the machine that wrote the file. This crate supports only little endian.
+//! Numbers have the byte order of the machine that wrote the file. Only little endian is supported.
 
 use super::Error;
 

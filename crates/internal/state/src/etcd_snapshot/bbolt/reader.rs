@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use stentor_mvcc::engine::Entry;
 
-use crate::etcd_snapshot::bbolt::format::{
+use super::format::{
     BRANCH, BUCKET_HEADER, ELEMENT, HEAD, IS_BUCKET, LEAF, Meta, PAGE_HEADER, VERSION, u16_at, u32_at, u64_at,
 };
 

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Seek, SeekFrom, Write};
 
-use crate::etcd_snapshot::bbolt::format::{
-    BRANCH, BUCKET_HEADER, ELEMENT, FREE_LIST, IS_BUCKET, LEAF, Meta, PAGE_HEADER, page_header,
-};
+use super::format::{BRANCH, BUCKET_HEADER, ELEMENT, FREE_LIST, IS_BUCKET, LEAF, Meta, PAGE_HEADER, page_header};
 
 /// Size of a page in bytes, as on most machines. bbolt accepts other sizes than its own.
 const PAGE: usize = 4096;
