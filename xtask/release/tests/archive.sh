@@ -15,7 +15,7 @@ tar -xf "$artifact.tar.gz" --strip-components 1
 step "the SBOM has what is linked, and nothing else"
 cmp sbom.cdx.json "$artifact.cdx.json"
 jq --exit-status '.components | (["rocksdb", "jemalloc", "tokio", "stentor-cli"] - map(.name) == [])
-    and all(.name | IN("proptest", "bindgen", "windows-sys") | not)
+    and all(.name | IN("divan", "bindgen", "windows-sys") | not)
     and all(select(.name == "tokio").hashes[0].content | length == 64)' sbom.cdx.json >/dev/null
 grep -q '^-------- rocksdb/LICENSE.Apache' LICENSE-THIRD-PARTY || fail "the licence of RocksDB is missing"
 
