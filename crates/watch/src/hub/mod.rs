@@ -12,8 +12,7 @@ use stentor_mvcc::{ChangeId, Commit, Extension, LeftOut, Observer, Record, Store
 use stentor_proto::Revision;
 
 use crate::collections::span::Span;
-use crate::counts::{Canceled, ChangesRead, Gauges, Sent, Totals};
-use crate::history::History;
+use crate::counts::Totals;
 use crate::history::chunk::{Builder, Chunk, PrevKv};
 use crate::history::chunk_cache::ChunkCache;
 use crate::history::prev_kv_cache::PrevKvCache;
@@ -21,8 +20,9 @@ use crate::history::recent::{Continuity, Recent};
 use crate::hub::filter::{Filter, StreamId};
 use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
-use crate::stream::{OpenStream, SharedStream};
+use crate::stream::SharedStream;
 use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
+use crate::{Canceled, ChangesRead, Gauges, History, OpenStream, Sent};
 
 /// Size in bytes above which a commit is delivered on its own instead of being merged with its neighbours.
 const LARGE_BYTES: usize = 32 << 10;
@@ -96,23 +96,16 @@ pub struct Hub {
 impl Hub {
     /// Creates a hub that observes `store` for as long as the hub exists.
     pub fn new<E: Extension>(store: &Arc<Store<E>>, options: HubOptions) -> Arc<Hub> {
-        let tip = Tip { revision: Revision::ZERO, compacted: None };
-        let hub = Hub::with_history(store.clone(), tip, options);
-        let view = store.observe(&hub);
-        // A commit may have been reported already. It is newer than the view.
-        hub.recent.write().begin_after(view.revision());
-        if hub.tip.load() < view.revision() {
-            hub.compacted.store(view.compacted().map_or(-1, Revision::get), Ordering::SeqCst);
-            hub.announced.raise_to(view.revision());
-            hub.tip.raise_to(view.revision());
-        }
-        hub
+        // No commit may arrive before the hub knows its tip: it would take all earlier revisions for empty ones.
+        store.observe_with(|view| {
+            let tip = Tip { revision: view.revision(), compacted: view.compacted() };
+            Hub::with_history(store.clone(), tip, options)
+        })
     }
 
     /// Creates a hub over any history. The writer must report each commit through [`Observer`].
     pub fn with_history(history: Arc<dyn History>, tip: Tip, options: HubOptions) -> Arc<Hub> {
-        let mut recent = Recent::new(options.recent_bytes, PrevKvCache::new(options.cache_bytes / 4));
-        recent.begin_after(tip.revision);
+        let recent = Recent::after(tip.revision, options.recent_bytes, PrevKvCache::new(options.cache_bytes / 4));
         Arc::new(Hub {
             history,
             recent: RwLock::new(recent),
@@ -277,7 +270,7 @@ impl Hub {
     pub(crate) fn chunk_in_memory(&self, revision: Revision, span: Option<&Span>) -> Option<Arc<Chunk>> {
         let (alone, oldest, newest) = {
             let recent = self.recent.read();
-            (recent.alone(revision, LARGE_BYTES), recent.oldest(), recent.newest())
+            (recent.alone(revision, LARGE_BYTES), recent.oldest, recent.newest)
         };
         if alone.is_some() {
             return alone;
@@ -313,7 +306,7 @@ impl Hub {
 
     /// Returns the oldest revision in memory. All later ones are in memory too.
     pub(crate) fn oldest_in_memory(&self) -> Revision {
-        self.recent.read().oldest()
+        self.recent.read().oldest
     }
 
     /// Returns the records of some changes, if all are among the recent commits.

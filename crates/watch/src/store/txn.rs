@@ -25,8 +25,7 @@ pub use stentor_proto::kv::{
     each, get, key, list, nested, put,
 };
 
-use crate::store::error::{Error, Result};
-use crate::store::watchable::WatchableStore;
+use super::{Error, Result, WatchableStore};
 
 /// A transaction; see [`WatchableStore::txn`].
 #[derive(Clone, Debug)]
