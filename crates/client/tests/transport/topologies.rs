@@ -199,8 +199,11 @@ fn clients_reach_a_healthy_member_or_report_that_there_is_none() {
     for topology in [ThreeEndpoints, OneName, TcpBalancer, SlowLink, Http2Proxy] {
         for fault in [Fault::Kill, Fault::Freeze, Fault::CutOff, Fault::SilentLoss] {
             for writes in [None, Some(Duration::from_millis(250))] {
-                let hits = [1, 2, 3].map(|victim| runtime().block_on(cell(topology, fault, writes, victim)));
-                assert!(hits.contains(&true), "no fault has hit the watch");
+                let mut hits = (1..=3).map(|victim| runtime().block_on(cell(topology, fault, writes, victim)));
+                assert!(hits.any(|was_hit| was_hit), "no fault has hit the watch");
+                if stentor_harness::settings::count("STENTOR_TEST_FULL", 0) > 0 {
+                    hits.for_each(drop);
+                }
             }
         }
     }

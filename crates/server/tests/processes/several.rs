@@ -71,6 +71,8 @@ async fn a_paused_leader_serves_no_stale_reads() {
         }
         let mut reader = kv.clone();
         let read = tokio::spawn(async move { reader.range(get("k")).await });
+        // A put that is forwarded to the stopped leader would wait for its timeout.
+        three.leader(&[other, (other + 1) % 3]).await.unwrap();
         put_until_done(&mut three.kv(other), "k", format!("after {round}")).await;
         assert!(!read.is_finished());
         process.signal(Signal::CONT).unwrap();
