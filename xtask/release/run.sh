@@ -55,7 +55,7 @@ run_test() {
         export STENTOR_TEST_ROOT
     fi
     case $1 in
-    tests) cargo xtask test ;;
+    tests) cargo xtask test --ci ;;
     chaos) cargo xtask chaos --server "$STENTOR_TEST_SERVER" --minutes 5 ;;
     docs)
         local etcd

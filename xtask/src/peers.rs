@@ -18,7 +18,7 @@ and postgresql. etcd 3.6 and 3.7, kine and the Go client are compiled, which nee
 `cargo xtask test` uses all that are installed.";
 
 /// The peers that are downloaded in seconds.
-pub(crate) const QUICK: [&str; 4] = ["etcd-3.4", "etcd-3.5", "pgbouncer", POSTGRESQL];
+pub(crate) const QUICK: [&str; 3] = ["etcd-3.5", "pgbouncer", POSTGRESQL];
 
 const POSTGRESQL: &str = "postgresql";
 

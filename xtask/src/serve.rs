@@ -72,7 +72,19 @@ fn build_server(mut progress: Progress) -> Result<PathBuf> {
         progress.step("compiling the crates", || build(&["--package=stentor-server", "--lib"]))?;
         progress.step("compiling the rest of RocksDB", || machine::join(rocksdb))
     })?;
-    progress.step("linking the server", link_server)?.get("stentor")
+    keep(&progress.step("linking the server", link_server)?, "stentor")
+}
+
+/// Copies a program to target/serve, since a build of the tests would replace it.
+fn keep(programs: &Programs, name: &str) -> Result<PathBuf> {
+    let dir = cargo::target_dir()?.join("serve");
+    let path = dir.join(name);
+    // A running program can be replaced, but not overwritten.
+    let temporary = path.with_extension("tmp");
+    std::fs::create_dir_all(&dir)?;
+    std::fs::copy(programs.get(name)?, &temporary).with_context(|| format!("cannot write {}", temporary.display()))?;
+    std::fs::rename(temporary, &path)?;
+    Ok(path)
 }
 
 fn link_server() -> Result<Programs> {
@@ -95,10 +107,11 @@ fn build(selection: &[&str]) -> Result<Programs> {
 }
 
 fn command(verb: &str) -> Command {
-    // stentorctl needs these features. With them, it can use the crates that were compiled for the server.
-    let shared = "--features=stentor-client/dangerous,stentor-proto/serde,rustix/termios";
+    // With these features, stentorctl and the tests can use the crates that were compiled for the server.
+    let shared = "--features=stentor-client/dangerous,stentor-proto/serde,rustix/pty,rustix/termios,rustix/time,\
+                  tokio/fs,tokio/io-std,tokio/process,tokio/test-util";
     let mut command = cargo::cargo();
-    command.args([verb, "--locked", "--profile=serve", shared]);
+    command.args([verb, "--locked", "--config=.cargo/serve.toml", shared]);
     command
 }
 
@@ -127,7 +140,8 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
         "--no-default-features",
         "--features=stentor-server/binary,stentor-server/postgres",
     ];
-    build(&[&server[..], &["--package=stentor-cli", "--bin=stentorctl", "--quiet"]].concat())?;
+    let programs = build(&[&server[..], &["--package=stentor-cli", "--bin=stentorctl", "--quiet"]].concat())?;
+    keep(&programs, "stentorctl")?;
     let endpoints = if url == DEFAULT_URL { String::new() } else { format!(" --endpoints={url}") };
     println!("Try this in another terminal:\n");
     println!("    export PATH=\"{}:$PATH\"", dir.display());

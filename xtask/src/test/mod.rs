@@ -1,4 +1,4 @@
-//! Runs every kind of test, in two tiers: with small counts, and `--full`.
+//! Runs every kind of test, in three tiers: with small counts, `--ci` and `--full`.
 //!
 //! The small counts are the defaults of the tests themselves, so plain `cargo test` runs the same cases. Environment
 //! variables override them: see [`FULL_COUNTS`], and `stentor-harness` for seeds and programs.
@@ -15,9 +15,10 @@ use crate::args::Args;
 use crate::cargo::{self, Programs};
 use crate::{console, machine, native, packages, peers, postgresql, protoc};
 
-pub(crate) const USAGE: &str = "[--full] [--seed N] [FILTER]
+pub(crate) const USAGE: &str = "[--ci | --full] [--seed N] [FILTER]
 
-  --full  Use large counts and a fresh seed, and add all etcd versions, the soak test, failpoints, semver and the
+  --ci    Add the benchmark, the fuzz targets, the client's optional TLS features, and chaos on PostgreSQL
+  --full  Also use large counts and a fresh seed, and add all etcd versions, the soak test, failpoints, semver and the
           minimum Rust version: takes hours
   --seed  Seed of randomized tests, as printed by a run with --full
   FILTER  Run only tests with this text in their name
@@ -44,14 +45,25 @@ const FULL_COUNTS: &[(&str, u32)] = &[
     ("STENTOR_TEST_FULL", 1),
 ];
 
-/// The optional features of the client.
-const FEATURES: &str = "--features=stentor-client/tls-ring,stentor-client/tls-native-roots,\
-                        stentor-client/tls-webpki-roots,stentor-client/rustls-0_23,stentor-client/dangerous,\
-                        stentor-client/json";
+/// The features of the client that the server doesn't use. With them, rustls has to be compiled again.
+const TLS_FEATURES: &str =
+    "--features=stentor-client/tls-ring,stentor-client/tls-webpki-roots,stentor-client/rustls-0_23";
+
+/// How much is tested. Each tier includes the earlier ones.
+#[derive(Clone, Copy, PartialEq)]
+enum Tier {
+    Quick,
+    Ci,
+    Full,
+}
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let is_full = args.flag("--full");
-    let seed = args.value("--seed")?.or(is_full.then(machine::fresh_seed));
+    let tier = match (args.flag("--full"), args.flag("--ci")) {
+        (true, _) => Tier::Full,
+        (false, true) => Tier::Ci,
+        (false, false) => Tier::Quick,
+    };
+    let seed = args.value("--seed")?.or((tier == Tier::Full).then(machine::fresh_seed));
     let filter = args.word()?;
     args.finish()?;
     if let Some(seed) = seed {
@@ -60,14 +72,14 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 
     let mut report = Report::new()?;
     report.prepare("RocksDB and jemalloc", native::ensure)?;
-    let mut suite = Suite { is_full, seed, filter, environment: Vec::new() };
-    if is_full {
+    let mut suite = Suite { tier, seed, filter, environment: Vec::new() };
+    if tier == Tier::Full {
         // The crate etcd-client needs protoc to build.
         suite.environment.push(("PROTOC".to_owned(), protoc::build()?.into()));
     }
     let programs = report.prepare("build", || {
         let build = || cargo::programs_of(suite.cargo(&["test", "--no-run"]).args(suite.packages()));
-        machine::both(build, || install_peers(is_full)).0
+        machine::both(build, || install_peers(tier)).0
     })?;
     suite.configure(&programs, &report)?;
 
@@ -84,22 +96,24 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 }
 
 /// Installs what it can. The tests that need a missing peer are counted as skipped.
-fn install_peers(is_full: bool) {
+fn install_peers(tier: Tier) {
     packages::forbid_prompts();
-    for name in peers::names().filter(|name| is_full || peers::QUICK.contains(name)) {
+    for name in peers::names().filter(|name| tier == Tier::Full || peers::QUICK.contains(name)) {
         if let Err(error) = peers::install(name) {
             println!("warning: {error:#}");
         }
     }
     // Chromium is large, so only the full tier installs it unasked.
-    if is_full && let Err(error) = console::install_chromium() {
+    if tier == Tier::Full
+        && let Err(error) = console::install_chromium()
+    {
         println!("warning: {error:#}");
     }
 }
 
 /// The settings of one run.
 struct Suite {
-    is_full: bool,
+    tier: Tier,
     seed: Option<u64>,
     filter: Option<String>,
     environment: Vec<(String, OsString)>,
@@ -128,7 +142,7 @@ impl Suite {
     }
 
     fn if_full<'a, T>(&self, items: &'a [T]) -> &'a [T] {
-        if self.is_full { items } else { &[] }
+        if self.tier == Tier::Full { items } else { &[] }
     }
 
     fn cargo(&self, words: &[&str]) -> Command {
@@ -141,7 +155,11 @@ impl Suite {
 
     /// Returns cargo's flags that select what is tested, and how it is built.
     fn packages(&self) -> Vec<&'static str> {
-        let mut flags = vec!["--workspace", "--exclude=xtask-codegen", FEATURES];
+        let mut flags = vec!["--workspace", "--exclude=xtask-codegen", "--features=stentor-client/json"];
+        match self.tier {
+            Tier::Quick => flags.extend(["--exclude=stentor-bench", "--exclude=stentor-fuzz"]),
+            Tier::Ci | Tier::Full => flags.push(TLS_FEATURES),
+        }
         flags.extend(self.if_full(&["--features=stentor-e2e/etcd-client", "--profile=checked"]));
         flags
     }
@@ -187,7 +205,7 @@ impl Suite {
             command.envs(self.environment.iter().cloned());
             Ok(command)
         };
-        if self.is_full {
+        if self.tier == Tier::Full {
             report.run_program("simulation", &mut simulation(&["--seeds=10000"])?)?;
             report.run_program("simulation with relays", &mut simulation(&["--seeds=5000", "--relays"])?)?;
             report.run_program("simulation on a journal", &mut simulation(&["--seeds=5000", "--journal"])?)?;
@@ -207,8 +225,9 @@ impl Suite {
                 .run_program("simulation on a journal", &mut simulation(&["--seeds=24", "--twice=1", "--journal"])?)?;
             report.run_program("chaos", &mut cluster(&["chaos", "--seconds=20"])?)?;
         }
-        let time = if self.is_full { "--minutes=30" } else { "--seconds=20" };
+        let time = if self.tier == Tier::Full { "--minutes=30" } else { "--seconds=20" };
         match postgresql::programs() {
+            _ if self.tier == Tier::Quick => {}
             Some(dir) => {
                 report.run_program("chaos on PostgreSQL", cluster(&["chaos", time])?.arg("--postgres").arg(dir))?
             }
