@@ -53,7 +53,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         package: "stentor-server",
         default_features: true,
-        never: &["stentor-watch/store", "stentor-node/simulation", "tokio-postgres/runtime"],
+        never: &["stentor-watch/store", "stentor-mvcc/simulation", "stentor-raft/simulation", "tokio-postgres/runtime"],
     },
     // In-process tests need neither the storage engine nor TLS.
     Layer { package: "stentor-server", default_features: false, never: &["librocksdb-sys", "aws-lc-sys"] },

@@ -26,8 +26,9 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
 #[tokio::test]
 async fn every_file_of_the_directory_is_served() {
     // Cargo runs tests in the directory of their package.
-    for file in files_below(Path::new("ui")) {
-        let response = fetch_path(format!("/{}", file.display()).trim_end_matches("index.html")).await;
+    for file in files_below(Path::new("console/ui")) {
+        let response =
+            fetch_path(file.to_str().unwrap().trim_start_matches("console").trim_end_matches("index.html")).await;
         assert_eq!(response.status(), StatusCode::OK, "add {} to files.rs", file.display());
         assert!(*response.body() == std::fs::read(&file).unwrap(), "{} differs", file.display());
         assert_eq!(response.headers()[CONTENT_SECURITY_POLICY], POLICY);
