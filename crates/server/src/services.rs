@@ -98,7 +98,6 @@ mod tests {
     use tonic::body::Body;
     use tower::ServiceExt as _;
 
-    use super::*;
     use crate::config::{self, Command};
     use crate::instance::Instance;
 

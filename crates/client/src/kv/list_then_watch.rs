@@ -10,7 +10,7 @@ use crate::{Client, KeyRange, Listing, Result, Revision, Watch};
 ///
 /// # Errors
 /// Returns the errors of [`ListBuilder`] and [`WatchBuilder`]. If compaction overtakes the list, it is read again a few
-/// times before [`Compacted`](ErrorKind::Compacted) is returned. [`HistoryReset`](ErrorKind::HistoryReset) if another
+/// times before [`Compacted`](crate::ErrorKind::Compacted) is returned. [`HistoryReset`](crate::ErrorKind::HistoryReset) if another
 /// cluster answers the watch.
 ///
 /// # Cancel safety

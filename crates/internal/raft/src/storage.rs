@@ -22,11 +22,13 @@ pub(crate) struct Storage {
 impl raft::Storage for Storage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let kept = self.log.hard_state();
-        let mut state = eraftpb::HardState::default();
-        state.term = kept.term.max(self.log.last().term);
-        state.vote = kept.vote;
-        // Applied entries were committed, although their commit index may not be persisted.
-        state.commit = kept.commit.max(self.applied.index);
+        let state = eraftpb::HardState {
+            term: kept.term.max(self.log.last().term),
+            vote: kept.vote,
+            // Applied entries were committed, although their commit index may not be persisted.
+            commit: kept.commit.max(self.applied.index),
+            ..Default::default()
+        };
         Ok(RaftState::new(state, self.membership.to_raft()))
     }
 

@@ -136,14 +136,10 @@ mod tests {
 
     /// Creates a message with a different value in every field.
     fn message() -> eraftpb::Message {
-        let mut normal = eraftpb::Entry::default();
-        normal.term = 3;
-        normal.index = 7;
+        let mut normal = eraftpb::Entry { term: 3, index: 7, ..Default::default() };
         normal.data = "data".into();
         normal.context = "beside".into();
-        let mut change = eraftpb::Entry::default();
-        change.term = 3;
-        change.index = 8;
+        let mut change = eraftpb::Entry { term: 3, index: 8, ..Default::default() };
         change.set_entry_type(EntryType::EntryConfChange);
         change.data = Change::AddLearner(9).encode("who".into()).unwrap();
         let mut message = eraftpb::Message::default();

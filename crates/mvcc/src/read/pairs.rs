@@ -249,7 +249,8 @@ impl Pairs<'_> {
     }
 }
 
-#[cfg(all(test, feature = "rocksdb"))]
+#[cfg(feature = "rocksdb")]
+#[cfg(test)]
 mod tests {
     use prost::Message;
     use rand::SeedableRng;

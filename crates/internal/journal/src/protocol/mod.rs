@@ -519,7 +519,7 @@ impl Protocol {
         self.is_verified = was_verified || self.cursor.place != start;
         if self.is_verified && !self.needs_snapshot {
             // Vouch only here: the others take it as proof that this server has every row that this member has applied.
-            self.note.beats = self.note.beats + 1;
+            self.note.beats += 1;
             self.note.vouches_for = Some(server);
             self.misses = 0;
             self.has_caught_up |= self.rows_behind() == 0;

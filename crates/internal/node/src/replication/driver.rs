@@ -326,8 +326,8 @@ impl Driver {
             let mut bytes = 0;
             while count < MAX_EVENTS && bytes < MAX_EVENT_BYTES {
                 let Ok(event) = self.events.try_recv() else { break };
-                count = count + 1;
-                bytes = bytes + event.bytes();
+                count += 1;
+                bytes += event.bytes();
                 self.take(event)?;
             }
             self.advance()?;

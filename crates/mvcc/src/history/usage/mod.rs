@@ -53,7 +53,7 @@ pub struct Figure {
 impl AddAssign for Figure {
     fn add_assign(&mut self, other: Figure) {
         self.value = self.value.saturating_add(other.value);
-        self.is_estimate |= other.is_estimate;
+        self.is_estimate = self.is_estimate || other.is_estimate;
     }
 }
 

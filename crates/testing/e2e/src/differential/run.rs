@@ -397,8 +397,8 @@ fn check_events(watcher: &mut Watcher, at: usize, side: &Side, wrong: &mut Vec<S
         });
         let replay = watcher.replay(due, side.compacted);
         if event.as_ref() == replay.as_ref().map(|replay| replay.expected) {
-            due = due + 1;
-            came = came + 1;
+            due += 1;
+            came += 1;
             late.clear();
             continue;
         }
@@ -415,8 +415,8 @@ fn check_events(watcher: &mut Watcher, at: usize, side: &Side, wrong: &mut Vec<S
             if part.is_none() {
                 late.push(due);
             }
-            due = due + 1;
-            came = came + usize::from(part.is_some());
+            due += 1;
+            came += usize::from(part.is_some());
             continue;
         }
         let names: [&dyn std::fmt::Display; 2] = [&"due", &side.version];
