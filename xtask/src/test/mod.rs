@@ -17,7 +17,8 @@ use crate::{console, machine, native, packages, peers, postgresql, protoc};
 
 pub(crate) const USAGE: &str = "[--ci | --full] [--seed N] [FILTER]
 
-  --ci    Add the benchmark, the fuzz targets, the client's optional TLS features, and chaos on PostgreSQL
+  --ci    Run all cases of the slowest tests instead of a sample, and add the benchmark, the fuzz targets, the client's
+          optional TLS features, and chaos on PostgreSQL
   --full  Also use large counts and a fresh seed, and add all etcd versions, the soak test, failpoints, semver and the
           minimum Rust version: takes hours
   --seed  Seed of randomized tests, as printed by a run with --full
@@ -134,6 +135,9 @@ impl Suite {
         }
         if let Some(seed) = self.seed {
             self.set("STENTOR_SEED", seed.to_string());
+        }
+        if self.tier != Tier::Quick {
+            self.set("STENTOR_TEST_CI", "1");
         }
         for (name, count) in self.if_full(FULL_COUNTS) {
             self.set(name, count.to_string());

@@ -11,6 +11,7 @@ use stentor_client::{Client, ClientBuilder, KeyRange, WatchItem};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_harness::network::Mode;
+use stentor_harness::settings::quick_or_ci;
 use tokio::io::DuplexStream;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
@@ -198,7 +199,7 @@ fn clients_reach_a_healthy_member_or_report_that_there_is_none() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     for topology in [ThreeEndpoints, OneName, TcpBalancer, SlowLink, Http2Proxy] {
         for fault in [Fault::Kill, Fault::Freeze, Fault::CutOff, Fault::SilentLoss] {
-            for writes in [None, Some(Duration::from_millis(250))] {
+            for writes in quick_or_ci(vec![None], vec![None, Some(Duration::from_millis(250))]) {
                 let mut hits = (1..=3).map(|victim| runtime().block_on(cell(topology, fault, writes, victim)));
                 assert!(hits.any(|was_hit| was_hit), "no fault has hit the watch");
                 if stentor_harness::settings::count("STENTOR_TEST_FULL", 0) > 0 {

@@ -70,7 +70,8 @@ async fn unknown_fields_stay_with_their_owner_or_the_update_fails() {
     let server = TestServer::start().await;
     let nodes = server.client().json::<Node>("/");
     let [mut unchanged, mut written, mut refused] = [0; 3];
-    for seed in 0..1000 {
+    let cases = stentor_harness::settings::quick_or_ci(300, 1000);
+    for seed in 0..cases {
         let mut random = StdRng::seed_from_u64(seed);
         let before = document(&mut random, 2);
         let revision = server.put("/n", &before.to_string()).await;
@@ -96,5 +97,8 @@ async fn unknown_fields_stay_with_their_owner_or_the_update_fails() {
             }
         }
     }
-    assert!(unchanged > 100 && written > 300 && refused > 100, "{unchanged}, {written}, {refused}");
+    assert!(
+        unchanged > cases / 10 && written > cases * 3 / 10 && refused > cases / 10,
+        "{unchanged}, {written}, {refused}"
+    );
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{Processes, Server, Signal};
+use stentor_harness::settings::quick_or_ci;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -82,6 +83,9 @@ async fn a_paused_leader_serves_no_stale_reads() {
                 answered += 1;
             }
             Err(status) => assert_eq!(status.code(), Code::Unavailable, "{status:?}"),
+        }
+        if answered == quick_or_ci(1, 4) {
+            break;
         }
     }
     assert!(answered > 0, "no read was answered");

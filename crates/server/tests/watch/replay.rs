@@ -172,7 +172,7 @@ async fn replay_after_a_restart_equals_live_events() {
 async fn long_replays_continue_during_writes() {
     let all = std::env::var_os("STENTOR_TEST_FULL").is_some();
     // Both are far more than the server keeps in memory.
-    let (revisions, bytes): (i64, usize) = if all { (1_000_000, 200) } else { (50_000, 600) };
+    let (revisions, bytes): (i64, usize) = if all { (1_000_000, 200) } else { (15_000, 2_000) };
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);
     let value = Bytes::from(vec![b'v'; bytes]);

@@ -239,7 +239,7 @@ async fn reads_one_byte_at_a_time() {
 /// Responses are generated on demand, so the server holds few bytes for a client that doesn't read.
 #[tokio::test(start_paused = true)]
 async fn stalled_streams_hold_a_bounded_amount() {
-    const STALLED: u64 = 20;
+    const STALLED: u64 = 6;
     const VALUE: usize = 20_000;
     let server = TestMember::start(&[]).await;
     let mut writer = Writer::new(&server);

@@ -8,6 +8,11 @@ pub fn seed(default: u64) -> u64 {
     count("STENTOR_SEED", default)
 }
 
+/// Returns the size of a slow test: `ci` under `cargo xtask test --ci` and `--full`, and otherwise `quick`.
+pub fn quick_or_ci<T>(quick: T, ci: T) -> T {
+    if count("STENTOR_TEST_CI", 0) > 0 { ci } else { quick }
+}
+
 /// Returns the number in an environment variable, or `default` if it isn't set.
 ///
 /// # Panics

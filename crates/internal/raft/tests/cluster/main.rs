@@ -69,7 +69,7 @@ fn with_losses(seed: u64, uses_floors: bool) -> World {
 
 #[test]
 fn members_that_lose_their_disks_rejoin_safely() {
-    let (seeds, first) = (settings::count("STENTOR_CLUSTER_SEEDS", 100), settings::seed(1));
+    let (seeds, first) = (settings::count("STENTOR_CLUSTER_SEEDS", settings::quick_or_ci(25, 100)), settings::seed(1));
     let mut rejoined = 0;
     for seed in first..first + seeds {
         let _replay = Replay(seed);
@@ -78,7 +78,7 @@ fn members_that_lose_their_disks_rejoin_safely() {
         rejoined += world.losses.map_or(0, |losses| losses.rejoined);
     }
     println!("{rejoined} members rejoined in {seeds} seeds");
-    assert!(seeds < MIN_SEEDS || rejoined >= seeds, "only {rejoined} members rejoined");
+    assert!(seeds < 25 || rejoined >= seeds, "only {rejoined} members rejoined");
 }
 
 #[test]
@@ -106,7 +106,7 @@ const REASONS: [InvalidMessage; 12] = [
 #[test]
 fn forged_messages_make_no_member_panic_or_fail_to_start() {
     let mut attacks = Attacks::default();
-    for seed in 1..=settings::count("STENTOR_ATTACK_SEEDS", 200) {
+    for seed in 1..=settings::count("STENTOR_ATTACK_SEEDS", settings::quick_or_ci(50, 200)) {
         let _replay = Replay(seed);
         attack::run(seed, &mut attacks);
     }

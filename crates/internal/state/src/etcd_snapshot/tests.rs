@@ -7,6 +7,7 @@ use prost::Message;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+use stentor_harness::settings::quick_or_ci;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::snapshot::{Content, SnapshotContents};
 use stentor_proto::Revision;
@@ -153,7 +154,7 @@ fn add_users(store: &Store) {
 #[test]
 fn stores_are_equal_after_moving_to_etcd_and_back() {
     let mut reached = Reached::default();
-    for seed in 0..60 {
+    for seed in 0..quick_or_ci(30, 60) {
         let mut rng = StdRng::seed_from_u64(seed);
         let store = new_store();
         if rng.random_ratio(1, 3) {
@@ -293,7 +294,8 @@ fn damaged_databases_never_cause_a_panic() {
         Ok(())
     };
     let (mut accepted, mut refused) = (0, 0);
-    for at in (0..database.len()).filter(|at| at % 4096 < 300 || at % 64 == 0) {
+    let step = quick_or_ci(7, 1);
+    for at in (0..database.len()).filter(|at| at % 4096 < 300 || at % 64 == 0).step_by(step) {
         let mut damaged = database.clone();
         damaged[at] ^= 1 << (at % 8);
         match catch_unwind(|| read(damaged)) {
@@ -302,7 +304,7 @@ fn damaged_databases_never_cause_a_panic() {
             Err(_) => panic!("a change of byte {at} causes a panic"),
         }
     }
-    assert!(accepted > 300 && refused > 300, "{accepted} {refused}");
+    assert!(accepted > 300 / step && refused > 300 / step, "{accepted} {refused}");
 }
 
 #[test]

@@ -209,7 +209,7 @@ fn run(seed: u64, reached: &mut Reached) {
 fn timelines_agree_with_a_model() {
     let mut reached = Reached::default();
     let first = settings::seed(0);
-    for seed in first..first + settings::count("STENTOR_CASES", 1_000_u64).div_ceil(10) {
+    for seed in first..first + settings::count("STENTOR_CASES", settings::quick_or_ci(400_u64, 1_000)).div_ceil(10) {
         run(seed, &mut reached);
     }
     let Reached { archived_reads, reads_of_trimmed_archives, reads_while_copying, refusals, crashes } = reached;

@@ -24,6 +24,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use stentor_harness::process::{Server, free_port};
 use stentor_harness::programs;
+use stentor_harness::settings::quick_or_ci;
 use tokio::task::JoinSet;
 
 use self::attacker::{Attacker, Call};
@@ -236,7 +237,7 @@ async fn no_entrance_lets_a_client_exceed_the_bounds_or_disturb_another() {
     let only = std::env::var("STENTOR_TEST_ATTACK").ok();
     let attacks =
         Attack::ALL.into_iter().filter(|attack| only.as_ref().is_none_or(|only| *only == format!("{attack:?}")));
-    let attacks: Vec<_> = attacks.collect();
+    let attacks: Vec<_> = attacks.take(quick_or_ci(2, Attack::ALL.len())).collect();
     assert!(!attacks.is_empty(), "the attacks are {:?}", Attack::ALL);
     for attack in attacks {
         for attacked in &targets {
