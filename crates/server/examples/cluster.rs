@@ -14,7 +14,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let directory = tempfile::tempdir()?;
 
     // Members must know each other's addresses before they start. Binding first lets the system choose the ports.
-    let (mut listeners, mut members) = (Vec::new(), Vec::new());
+    let mut listeners = Vec::new();
+    let mut members = Vec::new();
     for name in ["a", "b", "c"] {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         members.push((name, listener.local_addr()?.to_string()));

@@ -28,7 +28,8 @@ pub(crate) fn bill(directory: &Path) -> Result<Vec<String>> {
     let mut position = saved.unwrap_or(Revision::ZERO);
     // A service would leave out `until_now`, and wait for further orders.
     let mut orders = store.watch(KeyRange::prefix("/orders/")).after(position).until_now();
-    let (mut invoices, mut unsaved) = (Vec::new(), Vec::new());
+    let mut invoices = Vec::new();
+    let mut unsaved = Vec::new();
     while let Some(event) = orders.blocking_next() {
         let event = event?;
         if event.is_put() {

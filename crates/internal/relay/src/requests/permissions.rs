@@ -304,7 +304,8 @@ impl Permissions {
         let mut ranges: Vec<WireRange> = ranges.iter().map(KeyInterval::to_wire).collect();
         ranges.sort_unstable();
         ranges.dedup();
-        let (mut questions, mut refused): (Vec<_>, _) = (ranges.chunks(MAX_RANGES).collect(), Vec::new());
+        let mut questions: Vec<_> = ranges.chunks(MAX_RANGES).collect();
+        let mut refused = Vec::new();
         while let Some(asked) = questions.pop() {
             let Err(refusal) = self.confirm(caller, asked).await else { continue };
             match EtcdError::from_text(refusal.message()) {
