@@ -113,7 +113,7 @@ example() {
         start "$command"
         # A member of a cluster is ready only once the others have started.
         [[ $command =~ --initial-cluster\ [^\ ]*, ]] || poll 60 grep 'ready to serve client requests' "$output"
-    elif [[ $expected == running || $command =~ ^(stentorctl|etcdctl).*\ (watch|make-mirror)\  ]]; then
+    elif [[ $expected == running || $expected == success && $command =~ ^(stentorctl|etcdctl).*\ (watch|make-mirror)\  ]]; then
         start "$command"
         poll 60 shows "$output" "$3"
     else

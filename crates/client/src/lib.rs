@@ -91,6 +91,7 @@
 //! | `rustls-0_23` | a method that takes a provider of rustls 0.23 |
 //! | `dangerous` | connections to unverified servers, for tests |
 //! | `json` | collections of values in JSON |
+//! | `discovery` | channels of tonic that balance over the registered instances of a service |
 //! | `raw` | the messages of the protocol, for tools |
 //!
 //! # Tracing
@@ -124,7 +125,7 @@
 //! never do. It requires Rust 1.89; raising that is a minor version. The feature `raw` is excluded, because its
 //! messages follow the protocol.
 //!
-//! No type of the gRPC or HTTP library is part of the public API.
+//! No type of the gRPC or HTTP library is part of the stable API, except with the feature `discovery`.
 //!
 //! # Runtime
 //!

@@ -15,8 +15,7 @@
 //! 4. Only then create each watcher at its cursor.
 //!
 //! Only complete revisions and trusted progress notifications move a cursor.
-//! `every_watch_receives_the_stores_history_or_a_justified_error` checks this against a model of faulty servers. See
-//! docs/reference/client.md for the states.
+//! `every_watch_receives_the_stores_history_or_a_justified_error` checks this against a model of faulty servers.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -11,7 +11,7 @@ const INTRODUCTION: &str = "\
 <!-- Generated from crates/server/src/config/flags.rs: STENTOR_UPDATE_DOCS=1 cargo test -p stentor-server --lib reference -->
 
 These are all flags of `stentor` and `stentor relay`, apart from `--help`, `--version` and `--check-config`.
-[Running Stentor](../guides/operations.md) explains how to use them.
+[The server](server.md) explains how to use them.
 
 - Write a flag as `--name=value`, `--name value`, or with a single dash. A boolean is `--name` or `--name=false`. If a flag is
   repeated, the last value is used.
