@@ -1,4 +1,8 @@
-//! The cluster time, which is stored with each change. See docs/design/history.md.
+//! The cluster time, which is stored with each change.
+//!
+//! The proposer puts it into the log entry, so a change has the same time on all members. It follows the median of the
+//! voters' system clocks (`node/membership/timekeeping.rs`), so a minority of wrong clocks has no effect. If the median
+//! differs by more than a second for a minute, the cluster time *jumps* there, and a log entry records that.
 //!
 //! It runs with the monotonic clock, so a jump of the system clock doesn't affect it. Clocks are compared by their
 //! *origin*: what they would have shown when this member started, in milliseconds since 1970.

@@ -17,6 +17,7 @@
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
+//!    - `backpressure` adjusts the rate at which writes are admitted.
 //!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
 //!    - On a journal, instead of the last one: `attendance` keeps the list of members, `letters` talks to the others,

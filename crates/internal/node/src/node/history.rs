@@ -1,4 +1,7 @@
-//! Keeps the archive of compacted history up to date, and lets calls read it. See docs/design/history.md.
+//! Keeps the archive of compacted history up to date, and lets calls read it.
+//!
+//! A compaction makes history unreadable at once, but the store holds its records until the thread `archive` has copied
+//! and flushed them. After a crash, unflushed changes are therefore copied again.
 
 use std::mem;
 use std::sync::Arc;

@@ -4,6 +4,9 @@
 //! range of changes, and for each of them the pair that it has replaced. So it knows all states of a key that has
 //! changed in that range. For any other key, the store still has the right pair.
 //!
+//! The quota, hashes and snapshots of the store don't include the archive. A second compacted revision in the store would
+//! save the copy, but every kept version would then stay in the index in memory, and travel in every snapshot.
+//!
 //! An archive that can't be used is set aside. Only age, the quota and a nearly full disk remove anything.
 //!
 //! Lock order: `Archive::work`, then `Archive::engine`, or the locks of the store.
