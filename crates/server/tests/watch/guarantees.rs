@@ -1,9 +1,9 @@
 //! Random tests of all guarantees at once: writers, compactions, watchers of every kind on streams that are read late,
 //! cancellations, progress requests, and streams that break and are resumed.
 //!
-//! The ledgers check some guarantees while responses arrive (W1, W4, W6, W7, W11). The others are checked at the end of
-//! each run: a watcher must have received the same events as an observer of all keys (W2, W3, W5, W8), or a
-//! cancellation because of compaction (W9). The observer is compared with the results of reads. Each run has a seed.
+//! The ledgers check order, whole revisions, progress and filters while responses arrive. The rest is checked at the
+//! end of each run: a watcher must have received the same events as an observer of all keys, or a cancellation because
+//! of compaction. The observer is compared with the results of reads. Each run has a seed.
 //! `STENTOR_SEED` sets the first one, and `STENTOR_CASES` divided by 200 is the number of runs, which is 20 by default.
 
 use std::collections::BTreeSet;

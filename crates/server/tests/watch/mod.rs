@@ -1,5 +1,5 @@
 //! Watch over gRPC. These tests cover what the tests of the engine can't, and repeat each of their cases from the
-//! perspective of a client. docs/development/watch-tests.md lists the tests of each feature.
+//! perspective of a client. docs/guarantees.md states what clients can rely on.
 //!
 //! Most tests run on one thread with a paused clock, which advances only when all tasks are idle. Waiting therefore
 //! takes no real time, and missing responses are detected immediately.

@@ -1,4 +1,4 @@
-//! Checks a Watch stream at the level of the protocol. docs/development/watch-tests.md defines the guarantees W1 to W12.
+//! Checks a Watch stream at the level of the protocol, against the promises in docs/guarantees.md.
 //!
 //! A [`Ledger`] checks each response when it arrives, as far as the stream alone allows it. With a [`Log`] of what has
 //! happened, it also checks that no event is missing or wrong.
@@ -94,7 +94,7 @@ impl Seen {
         event.kv.as_ref().is_some_and(|kv| self.selects(&kv.key, is_put(event)))
     }
 
-    /// Checks a progress notification against W6 and W11.
+    /// Checks that a progress notification is neither below a delivered event nor below the start.
     fn note(&mut self, revision: i64) -> Result<(), String> {
         ensure!(revision >= self.last(), "progress at {revision} after an event at {}", self.last());
         ensure!(revision >= self.least_progress, "progress at {revision}, below the start at {}", self.least_progress);
@@ -102,7 +102,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Checks events against W1, W4, W6, W7, W8 and W11.
+    /// Checks that events are in order, in whole revisions, as requested, and not covered by earlier progress.
     fn take(&mut self, response: &WatchResponse, header: i64) -> Result<(), String> {
         ensure!(!response.fragment || self.request.fragment, "a fragment that was not requested");
         for event in &response.events {
@@ -142,7 +142,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Compares the events with the log (W2, W3, W5, W8), and checks a cancellation by compaction (W9).
+    /// Compares the events with the log, and checks a cancellation by compaction.
     fn check(&self, log: &Log, is_settled: bool) -> Result<(), String> {
         let due = log.changes.iter().filter(|change| {
             change.revision >= self.start() && self.selects(change.key.as_bytes(), change.after.is_some())

@@ -1,5 +1,5 @@
 //! Simulates clusters and their clients in a network with random faults, and checks everything that clients observe.
-//! Started by `cargo xtask simulate`; see docs/development/client-tests.md.
+//! Started by `cargo xtask simulate`; see docs/development/testing.md.
 
 mod calls;
 mod check;
