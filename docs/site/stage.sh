@@ -60,21 +60,9 @@ id_of() {
     run "id=\$(stentorctl member list | grep ', $1,' | cut -d, -f1)"
 }
 
-# Writes the files of a server and a client that don't come from `--cert-dir`.
-certificates() {
-    stop_all
-    stentorctl cert ca --members server=db.example --clients me
-    cp certs/ca.crt .
-    local name
-    for name in server me; do
-        cp "certs/$name/tls.crt" "$name.crt"
-        cp "certs/$name/tls.key" "$name.key"
-    done
-}
-
-serve_tls() {
-    serve --listen-client-urls https://0.0.0.0:2379 --advertise-client-urls https://db.example:2379 \
-        --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt
+# Overwrites a key until the quota is used up.
+fill_store() {
+    while stentorctl put /jobs/state "$(printf '%050000d' 0)" >/dev/null; do :; done
 }
 
 # Makes the calls that the guide to the audit log looks for.

@@ -187,8 +187,8 @@ fn log(verdict: Verdict) {
         Verdict::Disputed(members) => error!(
             members = ids(&members),
             "this member has different data than others, and no majority shows which is right: it serves no keys until \
-             one does. Start the members that are down. If all are running, see \"When a member's data differs\" in the \
-             operations guide"
+             one does. Start the members that are down. If all are running, see \"When a member's data differs\" in \
+             docs/guides/recovery.md"
         ),
         Verdict::Outdated(Loss { witness, index }) => error!(
             witness = ids(&[witness]),
