@@ -67,7 +67,7 @@ exit \$status"
 
 # shows FILE TEXT: whether the file has the lines of the text in order. Numbers and spacing may differ; `...` is anything.
 shows() {
-    awk '{ gsub(/[0-9][0-9a-f]*/, "0"); gsub(/[a-f]+0|0 [kM]?B/, "0"); $1 = $1 }
+    awk '{ gsub(/[0-9][0-9a-f]*/, "0"); gsub(/[a-f]+0|0 ([kM]|[KM]i)?B/, "0"); $1 = $1 }
         NR == FNR { if ($0 != "" && $0 != "...") wanted[count++] = $0; next }
         found < count && $0 == wanted[found + 0] { found++ }
         END { exit found < count }' <(echo "$2") "$1" || { printf 'expected:\n%s\nfound:\n' "$2" && cat "$1" && false; }
