@@ -99,6 +99,16 @@ start_etcd() {
     poll 60 "$@" etcdctl put /registry/pods/a 1
 }
 
+# Prints the current revision, and all keys with their values and revisions.
+pairs() {
+    etcdctl get '' --prefix -w json | jq -c '[.header.revision, .kvs[]]'
+}
+
+# has_pairs TEXT: checks that `pairs` still prints this.
+has_pairs() {
+    diff <(echo "$1") <(pairs) || fail "keys or revisions have changed"
+}
+
 # Starts etcd at 10.0.0.1 and 10.0.0.2, in a network of its own, so that a relay can listen on all addresses.
 start_source() {
     if ip netns add source 2>/dev/null; then

@@ -24,6 +24,8 @@ tls:
   # Can't be changed later.
   enabled: true
   # Secret with ca.crt, tls.crt and tls.key for members and relays. By default the name of the StatefulSet plus -tls.
+  # A certificate from another issuer, such as cert-manager, needs the common name stentor-member, the usages server and
+  # client, the host names in the guide, and the address 127.0.0.1. Its CA must issue that name to nobody else.
   secret: ""
 
 # The volume with each member's data. It needs room for two stores during a repair or a restore.
@@ -34,6 +36,7 @@ storage:
   className: ""
 
 # Scheduled snapshots, on a second volume of each member. Not with a journal.
+# They are deleted with the namespace. deploy/helm/offsite.yaml keeps encrypted copies in a bucket.
 backups:
   enabled: true
   interval: 1d

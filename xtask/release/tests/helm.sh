@@ -113,6 +113,8 @@ done
 kubectl wait --for condition=Established crd --all
 helm template other $chart -f "$repo/xtask/release/tests/helm/all-values.yaml" |
     kubectl create --dry-run=server --validate=strict --warnings-as-errors -f -
+helm template other $chart --set image.repository=stentor -f deploy/helm/offsite.yaml |
+    kubectl create --dry-run=server --validate=strict --warnings-as-errors -f -
 
 step "Harmful changes are refused"
 refuses "can't be changed" upgrade --set replicas=5

@@ -1,4 +1,9 @@
-//! Promotes a relay, so that it takes over from the source. docs/guides/promotion.md explains the design.
+//! Promotes a relay, so that it takes over from the source. docs/guides/promotion.md is the operator's guide.
+//!
+//! The phase of a promotion is replicated state, so any member can undo an attempt. An attempt commits `Begin`, fences
+//! the source, waits for its last revision, and commits `Complete` with the leases, users and roles. To undo it, a member
+//! commits `Abort`, which makes a late `Complete` a no-op, and only then lifts the fence. So the two clusters never accept
+//! writes at the same time.
 //!
 //! | module | purpose |
 //! |---|---|
