@@ -321,7 +321,7 @@ const OWN: &[Section] = &[
         flag(Bool, "audit-log-required", "false", "Refuse writes while the audit log can't be written"),
         flag(Text, "audit-log-prefixes", "", "Comma-separated key prefixes to which the audit log is limited; write a comma as %2C"),
         flag(Text, "audit-log-rotation-config-json", "", "Rotation of the audit log; the settings of other log files by default"),
-        flag(Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 7d; 0 keeps none and removes what was kept. Not for relays"),
+        flag(Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 7d; 0 keeps nothing new. Not for relays"),
         flag(Size, "history-quota-bytes", "2147483648", "Maximum size of the compacted history that is kept, in bytes; the oldest is removed first"),
         flag(Text, "prefix-metrics", "", "Export size, writes and watchers of the 20 largest prefixes below this one, such as /registry/; /metrics then shows their names to anyone"),
         flag(Bool, "ui", "true", "Serve the web console at /ui on the client ports; needs --enable-grpc-gateway"),
