@@ -3,7 +3,7 @@
 # It uses the ports 23791 to 23793 and 23801 to 23803, and leaves nothing behind.
 set -euo pipefail
 
-PATH=$PATH:$(cd "$(dirname "$0")/../.." && pwd)/target/serve
+PATH=$PATH:${CARGO_TARGET_DIR:-$(CDPATH='' cd "$(dirname "$0")/../.." && pwd)/target}/serve
 command -v stentorctl >/dev/null || { echo "stentorctl is missing: 'cargo xtask serve' builds it" >&2 && exit 1; }
 dir=$(mktemp -d)
 cd "$dir"
@@ -34,6 +34,9 @@ versions() { grep -o '"version":[0-9]*' | cut -d: -f2; }
 seen() { versions <events | tail -n 1; }
 has_seen() { (($(seen) >= $1)); }
 
+for port in 2379{1..3} 2380{1..3}; do
+    if (: <"/dev/tcp/127.0.0.1/$port") 2>/dev/null; then echo "port $port is in use" >&2 && exit 1; fi
+done
 for member in 1 2 3; do start $member; done
 for member in 1 2 3; do wait_for grep 'ready to serve' m$member.log; done
 
