@@ -239,11 +239,11 @@ fn server(registry: &mut Registry) -> ServerMetrics {
         proposals_committed: registry
             .add("etcd_server_proposals_committed_total", "Index of the last committed proposal"),
         proposals_applied: registry.add("etcd_server_proposals_applied_total", "Index of the last applied proposal"),
-        proposals_pending: registry.add("etcd_server_proposals_pending", "Number of proposals waiting to be committed"),
+        proposals_pending: registry.add("etcd_server_proposals_pending", "Number of proposals waiting to be applied"),
         proposals_failed: registry.add("etcd_server_proposals_failed", "Number of failed proposals"),
         slow_apply: registry.add(
             "etcd_server_slow_apply",
-            "Number of requests that took longer to apply than --warning-apply-duration",
+            "Number of batches of requests that took longer to apply than --warning-apply-duration",
         ),
         slow_read_indexes: registry.add("etcd_server_slow_read_indexes", "Number of linearizable reads that timed out"),
         read_indexes_failed: registry.add(
@@ -338,7 +338,7 @@ fn mvcc(registry: &mut Registry) -> MvccMetrics {
     MvccMetrics {
         put: registry.add("etcd_mvcc_put", "Number of puts applied by this member"),
         delete: registry.add("etcd_mvcc_delete", "Number of deletes applied by this member"),
-        txn: registry.add("etcd_mvcc_txn", "Number of transactions processed by this member"),
+        txn: registry.add("etcd_mvcc_txn", "Number of transactions that ran more than one operation"),
         range: registry.add("etcd_mvcc_range", "Number of range reads processed by this member"),
         db_total_size_in_bytes: registry
             .add("etcd_mvcc_db_total_size_in_bytes", "Number of bytes that count against the space quota"),

@@ -28,7 +28,7 @@ const GAUGES: [Gauge; 6] = [
         |usage| usage.history_bytes.value as f64,
     ),
     ("stentor_prefix_versions", "Number of changes of the prefix in history", |usage| usage.versions as f64),
-    ("stentor_prefix_writes_per_second", "Changes of the prefix in the last 10 seconds; may be estimated", |usage| {
+    ("stentor_prefix_writes_per_second", "Changes per second over the last 10 seconds; may be estimated", |usage| {
         usage.writes_per_minute.value as f64 / 60.0
     }),
     ("stentor_prefix_watchers", "Number of this member's watchers within the prefix", |usage| {

@@ -23,6 +23,7 @@ These are all flags of `stentor` and `stentor relay`, apart from `--help`, `--ve
 - A duration has the units `ns`, `us`, `ms`, `s`, `m`, `h`, `d` (24 hours) and `w`, as in `1m30s` or `7d`.
 - Flags marked **no effect** are accepted for compatibility with etcd, and cause a warning at startup.
 - Flags marked **not supported** prevent the server from starting, unless they are empty or have their default.
+  A member that already has data only warns about the discovery flags.
 ";
 
 fn row(flag: &Flag) -> String {

@@ -309,7 +309,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         id: "sort-order",
         between: Between::EtcdBefore(3, 7, 0),
         what: "A Range with an unknown sort order succeeds with an arbitrary order.",
-        reason: "etcd 3.7 returns InvalidSortOption, as every version does for an unknown sort target.",
+        reason: "etcd 3.7 returns InvalidSortOption, as it does for an unknown sort target.",
         pattern: Pattern::Answer(|request, older, newer| {
             let unknown = matches!(request, Request::Range(range) if !(0..=2).contains(&range.sort_order));
             let invalid = EtcdError::InvalidSortOption.text();
