@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 
 use crate::args::Args;
 use crate::{cargo, dist, machine, peers, postgresql};
@@ -10,72 +10,73 @@ use crate::{cargo, dist, machine, peers, postgresql};
 pub(crate) const USAGE: &str = "quick|headline|postgres|full [--server PATH] [--peer PATH | --alone] [ROW...]
        cargo xtask bench sweep [--server PATH] [--peer PATH | --alone] [CELL...]
        cargo xtask bench large [--server PATH] [--keys 1M,4M,10M] [--value-bytes N] [STEP...]
+       cargo xtask bench list|render
 
   quick     Measure the rows at small sizes, within three minutes
-  headline  Measure the rows of the overview, and update docs/reference/benchmarks.md: takes about 12 minutes
-  postgres  Measure the rows on PostgreSQL beside kine, and update docs/reference/benchmarks/postgresql.md: 4 minutes
-  full      Measure all other rows at full size, and update the documents: takes hours
+  headline  Measure the rows of docs/reference/benchmarks.md: about 25 minutes
+  postgres  Measure the rows on PostgreSQL beside kine: 4 minutes
+  full      Measure the named rows at full size, or all except those on PostgreSQL, which takes hours
   sweep     Raise one dimension of each ordinary operation at a time, and print the cells worst first
   large     Measure backup, restore, a new member, restart and deletion as a store grows, and then ten minutes of
-            compare-and-swaps. Needs twice the store's size in TMPDIR. Updates docs/guides/sizing.md
+            compare-and-swaps. Needs twice the store's size in TMPDIR
+  list      Describe the rows, and the cells of the sweep
+  render    Update benchmarks.md and README.md from the saved figures, without measuring
   --server  Server to measure, instead of the one that `cargo xtask dist` builds
   --peer    Server to compare with, instead of etcd 3.7: another etcd, or another build of Stentor
   --alone   Measure only Stentor
 
+Without further arguments, headline updates benchmarks.md and README.md, and large updates docs/guides/sizing.md.
 Other flags, such as --rounds N or --json FILE, go to stentor-bench: see docs/reference/benchmarks.md.";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
-    let suite =
-        args.word()?.filter(|suite| ["quick", "headline", "postgres", "full", "sweep", "large"].contains(&&**suite));
-    let suite = suite.context("choose quick, headline, postgres, full, sweep or large: see --help")?;
-    if suite == "large" {
-        return large(args);
-    }
+    let suite = args.word()?.unwrap_or_default();
+    let root = machine::workspace_root();
+    let docs = match &*suite {
+        "list" => return machine::run(&mut bench("list")?),
+        "render" => return machine::run(bench("render")?.arg(root)),
+        "headline" => Some(root),
+        "large" => Some(root.join("docs/guides/sizing.md")),
+        "quick" | "postgres" | "full" | "sweep" => None,
+        _ => bail!("choose quick, headline, postgres, full, sweep, large, list or render: see --help"),
+    };
     let server = args.path("--server")?;
     let peer = args.path("--peer")?;
     let alone = args.flag("--alone");
-    let is_documented = !["quick", "sweep"].contains(&&*suite) && server.is_none() && peer.is_none() && !alone;
+    let rest = args.rest();
+    let docs = docs.filter(|_| server.is_none() && peer.is_none() && !alone && rest.is_empty());
     // The peer comes first, since building takes minutes.
     let postgresql = (suite == "postgres").then(postgresql::install).transpose()?;
     let (flag, name, program) =
         if postgresql.is_some() { ("--kine", "kine", "kine") } else { ("--peer", "etcd-3.7", "etcd") };
     let peer = match peer {
-        None if !alone => {
+        None if !alone && suite != "large" => {
             Some((flag, peers::install(name).context("pass --alone to measure only Stentor")?.join(program)))
         }
         peer => peer.map(|peer| ("--peer", peer)),
     };
-    let mut command = Command::new(cargo::build("release", &["stentor-bench"])?.get("stentor-bench")?);
+    let mut command = bench(&suite)?;
     command.envs(postgresql.map(|programs| ("STENTOR_TEST_POSTGRESQL", programs)));
-    command.arg(&suite).arg("--server");
+    command.arg("--server");
     match server {
         Some(server) => command.arg(server),
         None => {
-            command.arg(dist::build(&["stentor-server"], None)?.get("stentor")?);
+            command.arg(dist::build(None)?.get("stentor")?);
             command.args(commit().iter().filter(|_| suite != "sweep").flat_map(|commit| ["--commit", commit]))
         }
     };
     if let Some((flag, peer)) = peer {
         command.arg(flag).arg(peer);
     }
-    if is_documented {
-        command.arg("--docs").arg(machine::workspace_root().join("docs/reference"));
+    if let Some(docs) = docs {
+        command.arg("--docs").arg(docs);
     }
-    machine::run(command.args(args.rest()))
+    machine::run(command.args(rest))
 }
 
-fn large(mut args: Args) -> Result<()> {
+fn bench(suite: &str) -> Result<Command> {
     let mut command = Command::new(cargo::build("release", &["stentor-bench"])?.get("stentor-bench")?);
-    command.arg("large").arg("--server");
-    if let Some(server) = args.path("--server")? {
-        command.arg(server);
-    } else {
-        // stentor-bench finds stentorctl beside the server.
-        command.arg(dist::build(&["stentor-server", "stentor-cli"], None)?.get("stentor")?);
-        command.args(commit().iter().flat_map(|commit| ["--commit", commit]));
-        command.arg("--docs").arg(machine::workspace_root().join("docs/guides/sizing.md"));
-    }
-    machine::run(command.args(args.rest()))
+    command.arg(suite);
+    Ok(command)
 }
 
 /// Returns the commit of this clone. Adds a mark if files other than documents were changed since, because measuring
@@ -86,6 +87,6 @@ fn commit() -> Option<String> {
         machine::capture(git.current_dir(machine::workspace_root()).args(arguments)).ok()
     };
     let commit = git(&["rev-parse", "--short", "HEAD"])?.trim().to_owned();
-    let changed = git(&["status", "--porcelain", "--untracked-files=no", "--", ".", ":(exclude)docs"])?;
+    let changed = git(&["status", "--porcelain", "--untracked-files=no", "--", ".", ":!docs", ":!README.md"])?;
     Some(if changed.trim().is_empty() { commit } else { format!("{commit}-dirty") })
 }

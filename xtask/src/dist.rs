@@ -31,7 +31,7 @@ pub(crate) fn dist(mut args: Args) -> Result<()> {
     let programs = match programs {
         Some(dir) => dir,
         None => {
-            let server = build(&["stentor-server", "stentor-cli"], target.as_deref())?.get("stentor")?;
+            let server = build(target.as_deref())?.get("stentor")?;
             server.parent().context("the server has no directory")?.to_owned()
         }
     };
@@ -47,15 +47,15 @@ fn script(name: &str) -> Command {
     Command::new(machine::workspace_root().join("xtask").join(name))
 }
 
-/// Builds the programs of some crates, for this machine or for `target`. RocksDB and jemalloc are built by their own
+/// Builds stentor and stentorctl, for this machine or for `target`. RocksDB and jemalloc are built by their own
 /// crates, from unchanged sources.
-pub(crate) fn build(crates: &[&str], target: Option<&str>) -> Result<Programs> {
+pub(crate) fn build(target: Option<&str>) -> Result<Programs> {
     packages::install_build_tools()?;
     packages::install_programs(&["make"])?;
     let root = machine::workspace_root();
     let mut command = cargo::cargo();
     command.args(["build", "--locked", "--profile=dist", "--bins"]);
-    command.args(crates.iter().flat_map(|name| ["--package", name]));
+    command.args(["--package", "stentor-server", "--package", "stentor-cli"]);
     // Inside the clone, cargo would set these variables again from `.cargo/native.toml`.
     command.env_remove(native::ROCKSDB).env_remove(native::JEMALLOC).current_dir(root.join(".."));
     command.arg("--manifest-path").arg(root.join("Cargo.toml")).arg("--target-dir").arg(cargo::target_dir()?);

@@ -35,11 +35,18 @@ pub(crate) struct Servers {
     pub(crate) pid: Option<u32>,
 }
 
+/// Results of all rows that one command has measured.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Run {
+    pub(crate) origin: Origin,
+    pub(crate) size: Size,
+    pub(crate) outcomes: Vec<Outcome>,
+}
+
 /// Result of a row: the median of each figure. A server has no figures if most of its rounds have failed.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub(crate) row: String,
-    pub(crate) origin: Origin,
     pub(crate) server: Figures,
     pub(crate) peer: Figures,
     /// Failed rounds with their reasons.
@@ -61,7 +68,7 @@ impl Servers {
     }
 
     /// Runs rounds of a row, each on newly started servers. Failed rounds don't affect the others.
-    pub(crate) async fn compare(&self, row: &Row, size: Size, rounds: u32, origin: Origin) -> Outcome {
+    pub(crate) async fn compare(&self, row: &Row, size: Size, rounds: u32) -> Outcome {
         let mut ours = Rounds::default();
         let mut theirs = Rounds::default();
         let mut sides = vec![("server", self.server.as_deref(), &mut ours)];
@@ -82,7 +89,7 @@ impl Servers {
         let server = ours.median();
         let peer = theirs.median();
         let failures = [ours.failures, theirs.failures].concat();
-        Outcome { row: row.name.to_owned(), origin, server, peer, failures, remarks: theirs.remarks }
+        Outcome { row: row.name.to_owned(), server, peer, failures, remarks: theirs.remarks }
     }
 
     async fn round(&self, row: &Row, size: Size, binary: Option<&Path>) -> Result<Figures> {

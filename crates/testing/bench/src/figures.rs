@@ -36,6 +36,27 @@ impl Unit {
             Unit::Ratio => format!("{value:.3}"),
         }
     }
+
+    /// Formats a value and its spread for the documents, with two significant digits.
+    pub(crate) fn round(self, value: f64, spread: Option<[f64; 2]>) -> String {
+        let names: &[&str] = match self {
+            Unit::Micros => &[" µs", " ms", " s"],
+            Unit::Bytes => &[" B", " kB", " MB", " GB"],
+            Unit::Seconds => &[" s"],
+            Unit::PerSecond => &["/s"],
+            Unit::Count | Unit::Ratio => &[""],
+        };
+        let step = ((value.log10() / 3.0) as usize).min(names.len() - 1);
+        let digits = |value: f64| two_digits(value / 1e3_f64.powi(step as i32));
+        let spread = spread.map(|[low, high]| format!(" ({}–{})", digits(low), digits(high)));
+        digits(value) + names[step] + &spread.unwrap_or_default()
+    }
+}
+
+fn two_digits(value: f64) -> String {
+    let rounded = format!("{value:.1e}").parse().unwrap_or(value);
+    let decimals = if rounded == 0.0 { 0 } else { (1.0 - rounded.abs().log10().floor()) as usize };
+    format!("{rounded:.decimals$}")
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -167,6 +188,12 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn documents_get_two_significant_digits() {
+        assert_eq!([0.0, 0.00614, 0.996, 9.96, 21_237.0].map(two_digits), ["0", "0.0061", "1.0", "10", "21000"]);
+        assert_eq!(Unit::Micros.round(2_720.0, Some([903.0, 28_966.0])), "2.7 ms (0.90–29)");
+    }
 
     #[test]
     fn lost_or_disordered_events_and_wrong_responses_are_faults() {

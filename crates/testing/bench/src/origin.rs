@@ -9,9 +9,9 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::figures::median;
+use crate::figures::{Unit, median};
 
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Origin {
     /// Date in UTC.
     pub(crate) date: String,
@@ -51,16 +51,13 @@ impl Origin {
         let date = jiff::Timestamp::now().strftime("%F").to_string();
         Ok(Origin { date, machine, sync_micros: sync_micros()?, commit, peer })
     }
-
-    /// Returns date and commit.
-    pub(crate) fn brief(&self) -> String {
-        self.commit.as_ref().map_or_else(|| self.date.clone(), |commit| format!("{}, {commit}", self.date))
-    }
 }
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}, where 512 bytes and a sync take {:.0} us", self.brief(), self.machine, self.sync_micros)?;
+        f.write_str(&self.date)?;
+        self.commit.iter().try_for_each(|commit| write!(f, " at commit {commit}"))?;
+        write!(f, ": {}, where a synced write takes {}", self.machine, Unit::Micros.round(self.sync_micros, None))?;
         self.peer.iter().try_for_each(|peer| write!(f, ". Compared with {peer}"))
     }
 }
@@ -103,6 +100,6 @@ mod tests {
     #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
     fn describes_this_machine() {
         let origin = Origin::here(Some("abc".into()), None).unwrap();
-        assert!(origin.sync_micros > 0.0 && origin.to_string().contains(", abc: "), "{origin}");
+        assert!(origin.sync_micros > 0.0 && origin.to_string().contains("commit abc: "), "{origin}");
     }
 }

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use stentor_harness::process::Server;
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::network::Mode;
+use stentor_harness::process::{Processes, Server};
 use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::{StatusRequest, StatusResponse};
 
@@ -13,7 +15,7 @@ use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
 use crate::database::Database;
 use crate::load::connection::{Call, Endpoint};
-use crate::load::users::{Administrator, PASSWORD};
+use crate::load::users::Administrator;
 
 /// A quota that no row reaches.
 pub(crate) const QUOTA: &str = "--quota-backend-bytes=8589934592";
@@ -30,11 +32,14 @@ pub(crate) enum Setup {
     Auth,
     /// Three members.
     Cluster,
+    /// Three members with this round-trip time between them. The leader comes first.
+    Apart(Duration),
     /// A single member on PostgreSQL, to which a row can add others.
     Postgres,
 }
 
-/// A server, a cluster or some relays, with their processes.
+/// A server, a cluster or a relay, with their processes.
+#[derive(Default)]
 pub(crate) struct Target {
     /// Never empty.
     endpoints: Vec<Endpoint>,
@@ -49,26 +54,14 @@ pub(crate) struct Target {
     pub(crate) is_stentor: bool,
     /// Keeps the servers' files.
     _certificates: Option<Certificates>,
+    /// Keeps the slow links between the servers open.
+    _links: Option<Processes>,
 }
 
 impl Target {
     /// Uses a running server, which can't be restarted.
     pub(crate) fn running(address: SocketAddr, pid: Option<u32>) -> Target {
-        Target { endpoints: vec![Endpoint { address, tls: None, token: None }], pid, ..Target::empty() }
-    }
-
-    fn empty() -> Target {
-        let endpoints = Vec::new();
-        let servers = Vec::new();
-        Target {
-            endpoints,
-            servers,
-            database: None,
-            pid: None,
-            relay_binary: None,
-            is_stentor: false,
-            _certificates: None,
-        }
+        Target { endpoints: vec![Endpoint { address, tls: None, token: None }], pid, ..Target::default() }
     }
 
     /// Starts servers of `binary` with empty data directories. Their relays will be those of `stentor`.
@@ -80,13 +73,14 @@ impl Target {
             Setup::Single | Setup::Auth => vec![Server::start(binary, &flags)?],
             Setup::Tls => vec![Server::start_with(binary, &flags, |server| server.https = true)?],
             Setup::Cluster => Server::start_cluster(binary, 3, &flags)?,
+            Setup::Apart(distance) => return Target::apart(binary, distance).await,
             Setup::Postgres => return Target::on_database(binary, false),
         })?;
         target.endpoints[0].tls = certificates.as_ref().map(Certificates::client);
         if setup == Setup::Auth {
             let administrator = Administrator::create(target.endpoint()).await?;
             administrator.add_role("app", [("\0".into(), "\0".into())]).await?;
-            administrator.add_user("app", Some(PASSWORD), "app").await?;
+            administrator.add_user("app", "app").await?;
             target.endpoints[0].token = Some(administrator.enable("app").await?);
         }
         let relay_binary = Some(stentor.to_owned());
@@ -94,9 +88,17 @@ impl Target {
         Ok(Target { relay_binary, is_stentor, _certificates: certificates, ..target })
     }
 
+    async fn apart(binary: &Path, distance: Duration) -> Result<Target> {
+        let mut cluster = Processes::new(binary, 3, &[QUOTA])?.with_network()?.start()?;
+        cluster.network().set_all(&cluster.members(), Mode::Slow(distance / 2));
+        let mut target = Target::of_servers(std::mem::take(&mut cluster.servers))?;
+        target.lead_first().await?;
+        Ok(Target { _links: Some(cluster), ..target })
+    }
+
     /// Starts PostgreSQL, and one server of cluster 0 on it: Stentor or kine.
     pub(crate) fn on_database(binary: &Path, is_kine: bool) -> Result<Target> {
-        let mut target = Target { database: Some(Database::start(binary, is_kine)?), ..Target::empty() };
+        let mut target = Target { database: Some(Database::start(binary, is_kine)?), ..Target::default() };
         target.add_to_database(0)?;
         Ok(target)
     }
@@ -113,12 +115,11 @@ impl Target {
         self.database.as_ref().context("this row starts PostgreSQL, and needs --server")
     }
 
-    /// Starts relays of this server that keep their copies in memory.
-    pub(crate) fn start_relays(&self, count: usize) -> Result<Target> {
+    /// Starts a relay of this server that keeps its copy in memory.
+    pub(crate) fn start_relay(&self) -> Result<Target> {
         let binary = self.relay_binary.as_ref().context("this row starts relays, and needs --server")?;
         let source = format!("http://{}", self.endpoint().address);
-        let relays = (0..count).map(|_| Server::start_relay(binary, &source, &["--data-dir="]));
-        Target::of_servers(relays.collect::<Result<_>>()?)
+        Target::of_servers(vec![Server::start_relay(binary, &source, &["--data-dir="])?])
     }
 
     pub(crate) fn of_servers(servers: Vec<Server>) -> Result<Target> {
@@ -127,7 +128,7 @@ impl Target {
             Ok(Endpoint { address, tls: None, token: None })
         };
         let endpoints = servers.iter().map(endpoint).collect::<Result<_>>()?;
-        Ok(Target { endpoints, servers, ..Target::empty() })
+        Ok(Target { endpoints, servers, ..Target::default() })
     }
 
     /// Returns the endpoint of the first member.
@@ -242,7 +243,7 @@ impl Target {
                 Ok(())
             };
             // Idle servers still have timers, and members send heartbeats.
-            if self.measure(pause).await?.1.server() < time.mul_f64(0.03 * self.endpoints.len() as f64) {
+            if self.measure(pause).await?.1.server() <= time.mul_f64(0.03 * self.endpoints.len() as f64) {
                 return Ok(());
             }
         }

@@ -4,9 +4,9 @@ use anyhow::Result;
 use bytes::Bytes;
 use http::HeaderValue;
 use prost::Message;
-use stentor_proto::authpb::{Permission, UserAddOptions, permission::Type};
+use stentor_proto::authpb::{Permission, permission::Type};
 use stentor_proto::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+    AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest, AuthenticateRequest, AuthenticateResponse,
 };
 
@@ -22,7 +22,7 @@ impl Administrator {
     /// Connects, and adds the user `root`, which authentication requires.
     pub(crate) async fn create(endpoint: &Endpoint) -> Result<Administrator> {
         let administrator = Administrator(Connection::open(endpoint, Protocol::Grpc).await?);
-        administrator.add_user("root", Some(PASSWORD), "root").await?;
+        administrator.add_user("root", "root").await?;
         Ok(administrator)
     }
 
@@ -40,28 +40,17 @@ impl Administrator {
         Ok(())
     }
 
-    /// Adds a user with a role. Without a password, which takes long to hash, it can't log in.
-    pub(crate) async fn add_user(&self, name: &str, password: Option<&str>, role: &str) -> Result<()> {
-        let options = Some(UserAddOptions { no_password: password.is_none() });
-        let password = password.unwrap_or_default().into();
-        self.call("Auth/UserAdd", AuthUserAddRequest { name: name.into(), password, options, ..Default::default() })
-            .await?;
+    /// Adds a user with a role.
+    pub(crate) async fn add_user(&self, name: &str, role: &str) -> Result<()> {
+        let password = PASSWORD.into();
+        self.call("Auth/UserAdd", AuthUserAddRequest { name: name.into(), password, ..Default::default() }).await?;
         self.call("Auth/UserGrantRole", AuthUserGrantRoleRequest { user: name.into(), role: role.into() }).await
     }
 
     /// Enables authentication, and returns a token of this user.
     pub(crate) async fn enable(&self, user: &str) -> Result<HeaderValue> {
         self.call("Auth/AuthEnable", AuthEnableRequest {}).await?;
-        self.log_in(user).await
-    }
-
-    pub(crate) async fn disable(&self) -> Result<()> {
-        let root = self.log_in("root").await?;
-        self.0.method("Auth/AuthDisable")?.with_token(Some(root)).send(&AuthDisableRequest {}).await
-    }
-
-    async fn log_in(&self, name: &str) -> Result<HeaderValue> {
-        let request = AuthenticateRequest { name: name.into(), password: PASSWORD.into() };
+        let request = AuthenticateRequest { name: user.into(), password: PASSWORD.into() };
         let response: AuthenticateResponse = self.0.method("Auth/Authenticate")?.send(&request).await?;
         Ok(HeaderValue::from_str(&response.token)?)
     }

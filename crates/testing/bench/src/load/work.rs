@@ -130,10 +130,10 @@ impl Work {
     }
 
     /// Reads random existing keys.
-    pub(crate) fn gets(keys: &Keys, serializable: bool) -> Work {
+    pub(crate) fn gets(keys: &Keys) -> Work {
         let keys = keys.clone();
         let key = move |turn: Turn| keys.get(pseudo_random(turn.number));
-        Work::new("KV/Range", move |turn| RangeRequest { key: key(turn), serializable, ..Default::default() })
+        Work::new("KV/Range", move |turn| RangeRequest { key: key(turn), ..Default::default() })
             .checked(|_, answer| (answer.pairs, answer.count) == (1, 1))
     }
 
@@ -184,7 +184,7 @@ mod tests {
     fn incomplete_reads_are_wrong() {
         let left = 1_050 - pseudo_random(TURN.number) % 1_050;
         for (work, pairs, count) in [
-            (Work::gets(&keys(), false), 1, 1),
+            (Work::gets(&keys()), 1, 1),
             (Work::pages(&keys()), left.min(1_000), left),
             (Work::range(keys().all(), 1_050), 1_050, 1_050),
             (Work::range(RangeRequest { count_only: true, ..keys().all() }, 1_050), 0, 1_050),

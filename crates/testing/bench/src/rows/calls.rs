@@ -79,11 +79,11 @@ pub(super) async fn swap(target: &Target, size: Size) -> Result<Figures> {
     measure(target, size, "swap", clients, work).await
 }
 
-pub(super) async fn get(target: &Target, size: Size, serializable: bool) -> Result<Figures> {
+pub(super) async fn get(target: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("get/", size.pick(200, 20_000, 1_000_000));
     fill(target, size, &keys).await?;
     let clients = Clients::connect(target.endpoints(), size.or_tiny(100, 5)).await?;
-    measure(target, size, "get", clients, Work::gets(&keys, serializable)).await
+    measure(target, size, "get", clients, Work::gets(&keys)).await
 }
 
 pub(super) async fn page(target: &Target, size: Size) -> Result<Figures> {

@@ -8,17 +8,16 @@ use anyhow::Result;
 use stentor_proto::etcdserverpb::{CompactionRequest, WatchCreateRequest};
 use tokio::time::{sleep, timeout};
 
-use super::{SHORT_REST, Size, deliver, history, history_keys, writers};
+use super::{SHORT_REST, Size, history, history_keys, writers};
 use crate::figures::{Figures, Unit, median};
 use crate::load::clients::{Pace, Until};
 use crate::load::connection::{Call, Protocol};
 use crate::load::keys::Keys;
 use crate::load::latency::Latency;
-use crate::load::watchers::{Delivery, Distinct, Streams, watch_all, watch_key};
+use crate::load::watchers::{Delivery, Distinct, Streams, watch_all};
 use crate::target::Target;
 
 pub(super) const COMPACTING: &str = "put p99, compacting / without";
-pub(super) const WATCHED: &str = "put rate with / without";
 
 /// Measures puts at a fixed rate, first undisturbed, then from the start of a compaction until it is done, or at least
 /// as long as before.
@@ -45,60 +44,6 @@ pub(super) async fn compaction(target: &Target, size: Size) -> Result<Figures> {
     figures.percentiles("put, compacting", &with.latency);
     figures.push("revisions compacted", Unit::Count, revisions as f64);
     figures.usage(&used);
-    Ok(figures)
-}
-
-/// Results of all phases with the same watchers of distinct keys.
-#[derive(Default)]
-struct Phases {
-    rates: Vec<f64>,
-    puts: u64,
-    cpu: Duration,
-    put: Latency,
-    event: Latency,
-}
-
-/// Measures one writer without watchers, with a watcher of each key that it writes, and with as many of other keys.
-pub(super) async fn distinct(target: &Target, size: Size) -> Result<Figures> {
-    let (watchers, stream_count, connections) = size.or_tiny((10_000, 100, 10), (50, 5, 2));
-    let [keys, other_keys] = ["distinct/", "elsewhere/"].map(|prefix| Keys::new(prefix, watchers as u64));
-    let writers = writers(target, 1, &keys, Pace::Closed).await?;
-    let until = Until::Elapsed(size.phase() / 2);
-    writers.run(until.clone()).await?;
-    let [mut without, mut with, mut others] = [(); 3].map(|()| Phases::default());
-    let mut delivery = Delivery::default();
-    for round in 0..size.pick(1, 2, 9) {
-        let mut order = [(&mut without, None, 0), (&mut with, Some(&keys), 1), (&mut others, Some(&other_keys), 0)];
-        order.rotate_left(round % 3);
-        for (phases, watched, events_per_put) in order {
-            let mut streams = Streams::open(target.endpoints(), connections, 0).await?;
-            if let Some(keys) = watched {
-                streams.add(stream_count).await?;
-                streams.create(watchers, |index| watch_key(keys.get(index))).await?;
-            }
-            target.idle_for(SHORT_REST).await?;
-            let (done, used) = deliver(target, &writers, until.clone(), &streams, events_per_put).await?;
-            phases.rates.push(done.rate());
-            phases.puts += done.calls;
-            phases.cpu += used.server();
-            phases.put.add(&done.latency);
-            phases.event.add(&streams.seen().latency);
-            delivery.add(streams.seen().events);
-        }
-    }
-    let rate = |phases: &Phases| median(phases.rates.clone());
-    let mut figures = Figures::default();
-    figures.ratio(WATCHED, rate(&with), rate(&without));
-    figures.ratio("put rate beside others / without", rate(&others), rate(&without));
-    for (name, phases) in [("with", &with), ("beside others", &others), ("without", &without)] {
-        figures.push(format!("puts per second {name}"), Unit::PerSecond, rate(phases));
-        let cpu = phases.cpu.as_secs_f64() * 1e6 / phases.puts.max(1) as f64;
-        figures.push(format!("server CPU per put {name}"), Unit::Micros, cpu);
-        figures.latency(&format!("put {name}"), &phases.put);
-    }
-    figures.latency("event", &with.event);
-    figures.push("server RSS", Unit::Bytes, target.resident()?);
-    figures.delivery(delivery);
     Ok(figures)
 }
 

@@ -45,10 +45,9 @@ async fn fanout(target: &Target, size: Size, layout: Layout, keys: u64) -> Resul
     let watch = if keys.count() == 1 { watch_key(keys.get(0)) } else { watch_all(&keys, 0) };
     let writers = writers(target, 1, &keys, Pace::Closed).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
-    let put_cost = cost_of_a_put(target, size, &writers).await?;
     let mut streams = Streams::open(target.endpoints(), layout.connections, layout.streams).await?;
     streams.create(layout.watchers, |_| watch.clone()).await?;
-    cost_of_events(target, size, &writers, &streams, layout.watchers as u64, put_cost).await
+    cost_of_events(target, size, &writers, &streams, layout.watchers as u64).await
 }
 
 /// Measures 500 watchers of previous values on one stream, and 400 puts of 4 KB per second. Each put matches 20
@@ -60,41 +59,31 @@ pub(super) async fn prev_kv(target: &Target, size: Size) -> Result<Figures> {
     let pace = Pace::Open(size.or_tiny(400.0, 200.0));
     let writers = Writers::connect(target.endpoints(), 4, Work::puts(&keys, 4_096), pace).await?;
     writers.run(Until::Count(keys.count())).await?;
-    let put_cost = cost_of_a_put(target, size, &writers).await?;
     let mut streams = Streams::open(target.endpoints(), 1, 1).await?;
     let watch = |index: u64| {
         let watch = if index.is_multiple_of(2) { watch_key } else { watch_prefix };
         WatchCreateRequest { prev_kv: true, ..watch(keys.get(index / MATCHING)) }
     };
     streams.create(WATCHERS as usize, watch).await?;
-    let mut figures = cost_of_events(target, size, &writers, &streams, MATCHING, put_cost).await?;
+    let mut figures = cost_of_events(target, size, &writers, &streams, MATCHING).await?;
     let seen = streams.seen();
     figures.exactly("events without previous value", seen.events.received - seen.with_prev, 0);
     Ok(figures)
 }
 
-/// Returns the server's CPU time per put, in microseconds.
-async fn cost_of_a_put(target: &Target, size: Size, writers: &Writers) -> Result<f64> {
-    let (done, used) = target.measure(writers.run(Until::Elapsed(size.phase()))).await?;
-    Ok(used.per(done.calls))
-}
-
-/// Measures puts that cause `fanout` events each, and that cost `put_cost` without watchers.
+/// Measures puts that cause `fanout` events each.
 async fn cost_of_events(
     target: &Target,
     size: Size,
     writers: &Writers,
     streams: &Streams,
     fanout: u64,
-    put_cost: f64,
 ) -> Result<Figures> {
     deliver(target, writers, Until::Elapsed(size.warm_up()), streams, fanout).await?;
     let (done, used) = deliver(target, writers, Until::Elapsed(size.phase()), streams, fanout).await?;
     let events = done.calls * fanout;
     let mut figures = Figures::default();
     figures.push(CPU, Unit::Micros, used.per(events));
-    figures.push(format!("{CPU}, puts aside"), Unit::Micros, (used.per(events) - put_cost / fanout as f64).max(0.0));
-    figures.push("server CPU per put, none watching", Unit::Micros, put_cost);
     figures.push("events per second", Unit::PerSecond, events as f64 / used.elapsed.as_secs_f64());
     figures.puts(&done);
     figures.latency("event", &streams.seen().latency);

@@ -62,6 +62,17 @@ pub(super) async fn watchers(target: &Target, size: Size, kind: Distinct) -> Res
     Ok(figures)
 }
 
+/// Unlike [`watchers`], creates equally many on every server, and doesn't wait for free memory to be returned.
+pub(super) async fn new_watchers(target: &Target, size: Size) -> Result<Figures> {
+    let keys = Keys::new("idle/", size.or_tiny(200_000, 1_000));
+    let mut streams = Streams::open(target.endpoints(), 10, 100).await?;
+    let ((), used) = target.measure(streams.create(keys.count() as usize, |index| watch_key(keys.get(index)))).await?;
+    let mut figures = Figures::default();
+    figures.push("server CPU per watcher", Unit::Micros, used.per(keys.count()));
+    figures.usage(&used);
+    Ok(figures)
+}
+
 /// Streams with one idle watcher each.
 pub(super) async fn streams(target: &Target, size: Size) -> Result<Figures> {
     let warm = 10;

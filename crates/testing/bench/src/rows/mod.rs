@@ -1,4 +1,4 @@
-//! The benchmarks. Each one is a row of the results, and has at least one goal.
+//! The benchmarks. Each one is called a row: [`table`] lists them with their goals.
 
 mod auth;
 mod calls;
@@ -28,7 +28,7 @@ use crate::load::watchers::Streams;
 use crate::load::work::{PUTS_PER_FILL, VALUE_SIZE, Work};
 use crate::target::{Setup, Target, Used};
 
-pub(crate) use table::{HEADLINES, RELAY_HEADLINES, ROWS};
+pub(crate) use table::ROWS;
 
 /// Required idle time of the server between the phases of a row.
 const SHORT_REST: Duration = Duration::from_millis(100);
@@ -37,6 +37,8 @@ type Measure = for<'a> fn(&'a mut Target, Size) -> Pin<Box<dyn Future<Output = R
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
+    /// Describes the load at full size.
+    pub(crate) load: &'static str,
     measure: Measure,
     pub(crate) goals: &'static [Goal],
     pub(crate) setup: Setup,
@@ -69,7 +71,7 @@ impl Row {
 }
 
 /// Size of a run.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Size {
     /// Shows only that a row works; timings are meaningless.
     Tiny,

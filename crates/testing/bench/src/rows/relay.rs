@@ -13,12 +13,8 @@ use crate::load::watchers::{Delivery, Streams, watch_all, watch_key};
 use crate::target::Target;
 
 pub(super) const SHARE: &str = "source CPU for watchers, relayed over direct";
-pub(super) const DIRECT: &str = "source CPU per put, direct";
-pub(super) const RELAYED: &str = "source CPU per put, relayed";
-pub(super) const PER_EVENT: &str = "relay CPU per event";
 pub(super) const ADDED: &str = "added event p50";
 pub(super) const MEMORY: &str = "relay RSS with 1,000,000 watchers";
-pub(super) const GROWTH: &str = "relay CPU per event, most relays over one";
 
 /// Puts at the source at a fixed rate, each of which matches every watcher.
 struct Puts<'a> {
@@ -44,15 +40,13 @@ impl<'a> Puts<'a> {
         Ok(Puts { source, size, keys, writers, rate, delivery: Delivery::default() })
     }
 
-    /// Measures with this number of watchers at each process of `serving`.
+    /// Measures with this number of watchers at `serving`.
     async fn measure(&mut self, serving: &Target, watchers: usize) -> Result<Phase> {
-        let processes = serving.endpoints().len();
-        let in_total = |each: usize| each.min(watchers).max(1) * processes;
-        let mut streams = Streams::open(serving.endpoints(), in_total(10), in_total(100)).await?;
-        streams.create(watchers * processes, |_| watch_all(&self.keys, 0)).await?;
+        let mut streams = Streams::open(serving.endpoints(), watchers.clamp(1, 10), watchers.clamp(1, 100)).await?;
+        streams.create(watchers, |_| watch_all(&self.keys, 0)).await?;
         let write = |time: Duration| {
             let puts = Until::Count((time.as_secs_f64() * self.rate).ceil() as u64);
-            deliver(serving, &self.writers, puts, &streams, (watchers * processes) as u64)
+            deliver(serving, &self.writers, puts, &streams, watchers as u64)
         };
         write(self.size.warm_up()).await?;
         let ((done, at_serving), at_source) = self.source.measure(write(self.size.phase())).await?;
@@ -77,14 +71,14 @@ pub(super) async fn cost(source: &Target, size: Size) -> Result<Figures> {
     // The rate is so low that each event needs a response of its own.
     let mut puts = Puts::connect(source, size, 10.0).await?;
     let alone = puts.measure(source, 0).await?.source_cpu;
-    let relayed = puts.measure(&source.start_relays(1)?, watchers).await?;
+    let relayed = puts.measure(&source.start_relay()?, watchers).await?;
     let direct = puts.measure(source, watchers).await?.source_cpu;
     let mut figures = Figures::default();
     figures.ratio(SHARE, (relayed.source_cpu - alone).max(0.0), (direct - alone).max(1.0));
     figures.push("source CPU per put, none watching", Unit::Micros, alone);
-    figures.push(RELAYED, Unit::Micros, relayed.source_cpu);
-    figures.push(DIRECT, Unit::Micros, direct);
-    figures.push(PER_EVENT, Unit::Micros, relayed.serving_cpu / watchers as f64);
+    figures.push("source CPU per put, relayed", Unit::Micros, relayed.source_cpu);
+    figures.push("source CPU per put, direct", Unit::Micros, direct);
+    figures.push("relay CPU per event", Unit::Micros, relayed.serving_cpu / watchers as f64);
     figures.push("watchers", Unit::Count, watchers as f64);
     puts.finish(figures)
 }
@@ -93,7 +87,7 @@ pub(super) async fn cost(source: &Target, size: Size) -> Result<Figures> {
 pub(super) async fn latency(source: &Target, size: Size) -> Result<Figures> {
     let mut puts = Puts::connect(source, size, 200.0).await?;
     let direct = puts.measure(source, 1).await?;
-    let relayed = puts.measure(&source.start_relays(1)?, 1).await?;
+    let relayed = puts.measure(&source.start_relay()?, 1).await?;
     let mut figures = Figures::default();
     figures.latency("direct event", &direct.latency);
     figures.latency("relayed event", &relayed.latency);
@@ -106,7 +100,7 @@ pub(super) async fn latency(source: &Target, size: Size) -> Result<Figures> {
 pub(super) async fn memory(source: &Target, size: Size) -> Result<Figures> {
     let keys = Keys::new("relay/", size.pick(100, 10_000, 100_000));
     let watchers = 10 * keys.count();
-    let relay = source.start_relays(1)?;
+    let relay = source.start_relay()?;
     let mut streams = Streams::open(relay.endpoints(), 10, 100).await?;
     let empty = relay.resident()?;
     streams.create(watchers as usize, |index| watch_key(keys.get(index))).await?;
@@ -120,22 +114,4 @@ pub(super) async fn memory(source: &Target, size: Size) -> Result<Figures> {
     figures.push("watchers", Unit::Count, watchers as f64);
     figures.delivery(streams.seen().events);
     Ok(figures)
-}
-
-/// CPU time per event for growing numbers of relays, each with the same number of watchers.
-pub(super) async fn scale(source: &Target, size: Size) -> Result<Figures> {
-    let watchers = size.or_tiny(2_500, 10);
-    let mut puts = Puts::connect(source, size, 10.0).await?;
-    let mut figures = Figures::default();
-    let mut costs = Vec::new();
-    for &relays in size.pick::<&[usize]>(&[1, 2], &[1, 2, 4], &[1, 2, 4, 8]) {
-        let phase = puts.measure(&source.start_relays(relays)?, watchers).await?;
-        let cost = phase.serving_cpu / (relays * watchers) as f64;
-        figures.push(format!("relay CPU per event, {relays} relays"), Unit::Micros, cost);
-        figures.push(format!("source CPU per put, {relays} relays"), Unit::Micros, phase.source_cpu);
-        costs.push(cost);
-    }
-    figures.ratio(GROWTH, costs[costs.len() - 1], costs[0]);
-    figures.push("watchers per relay", Unit::Count, watchers as f64);
-    puts.finish(figures)
 }

@@ -63,13 +63,11 @@ pub(super) async fn catchup(target: &mut Target, size: Size) -> Result<Figures> 
     let last_revision = history(target, size, 32, revisions).await?;
     let mut replays = Replays { streams: size.or_tiny(20, 3), last_revision, delivery: Delivery::default() };
     let mut figures = Figures::default();
-    for (from, name, times) in
-        [(Place::Memory, "memory", size.pick(1, 3, 5)), (Place::Disk, "disk", size.pick(1, 1, 5))]
-    {
+    for (from, name) in [(Place::Memory, "memory"), (Place::Disk, "disk")] {
         if from == Place::Disk {
             flush(target, size).await?;
         }
-        let (elapsed, cpu) = replays.measure(target, revisions, from, times).await?;
+        let (elapsed, cpu) = replays.measure(target, revisions, from, 1).await?;
         figures.push(format!("events per second from {name}"), Unit::PerSecond, 1e6 / elapsed);
         figures.push(format!("server CPU per event from {name}"), Unit::Micros, cpu);
         figures.push(format!("server RSS, from {name}"), Unit::Bytes, target.resident()?);

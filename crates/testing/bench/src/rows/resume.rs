@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{RequestOp, TxnRequest, WatchCreateRequest};
 
 use super::cluster::first_write;
 use super::{SHORT_REST, Size};
-use crate::figures::{Figures, Unit, median};
+use crate::figures::{Figures, Unit};
 use crate::load::clients::{Clients, Pace, Until};
 use crate::load::connection::{Call, Endpoint};
 use crate::load::keys::Keys;
@@ -18,10 +18,7 @@ use crate::load::watchers::{Delivery, Streams, watch_all, watch_prefix};
 use crate::load::work::{PUTS_PER_FILL, Turn, VALUE_SIZE, Work, put};
 use crate::target::Target;
 
-pub(super) const RESTART: &str = "server CPU, 300 agents after a restart";
 pub(super) const SPREAD: &str = "server CPU, 500 agents from spread revisions";
-pub(super) const ONE_STREAM: &str = "server CPU, 200 watchers on one stream";
-pub(super) const GROWTH: &str = "server CPU, 500 agents, 200,000 / 20,000 changes";
 pub(super) const BUSY: &str = "server CPU per event, 1,000 busy agents";
 pub(super) const ONE_RANGE: &str = "server CPU per event, 500 watchers of one range";
 pub(super) const LAST_EVENT: &str = "first connection to last event";
@@ -50,11 +47,9 @@ async fn write(
     Ok(clients.run(&Work::new("KV/Txn", request), Until::Count(transactions)).await?.revision)
 }
 
-async fn write_elsewhere(target: &Target, size: Size, numbers: Range<u64>) -> Result<i64> {
+async fn write_elsewhere(target: &Target, numbers: Range<u64>) -> Result<i64> {
     let key = |number| format!("other/{}/{number}", number % BUSY_PREFIXES).into();
-    let revision = write(target, numbers, PUTS_PER_FILL, key).await?;
-    target.idle_for(size.rest()).await?;
-    Ok(revision)
+    write(target, numbers, PUTS_PER_FILL, key).await
 }
 
 /// Puts one key for each agent. Returns the last revision.
@@ -67,122 +62,65 @@ fn resume(prefix: Bytes, start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { start_revision, ..watch_prefix(prefix) }
 }
 
-/// Measures resumes, and checks their events.
-struct Resumes {
-    size: Size,
-    delivery: Delivery,
+/// Returns the server's CPU time in microseconds, from connecting until the watchers have all `events`. Each has its
+/// own connection.
+async fn cpu(
+    target: &Target,
+    watchers: u64,
+    watch: impl Fn(u64) -> WatchCreateRequest,
+    events: u64,
+) -> Result<(f64, Delivery)> {
+    target.idle_for(SHORT_REST).await?;
+    let work = async {
+        let mut streams = Streams::open(target.endpoints(), watchers as usize, watchers as usize).await?;
+        streams.create(watchers as usize, watch).await?;
+        streams.expect(events).await?;
+        Ok(streams)
+    };
+    let (streams, used) = target.measure(work).await?;
+    Ok((used.per(1), streams.seen().events))
 }
 
-impl Resumes {
-    /// Returns the server's CPU time in microseconds, from connecting until the watchers have all `events`. Each
-    /// has its own connection.
-    async fn cpu<T>(
-        &mut self,
-        target: &Target,
-        watchers: u64,
-        watch: impl Fn(u64) -> WatchCreateRequest,
-        then: impl Future<Output = Result<T>>,
-        events: u64,
-    ) -> Result<f64> {
-        let work = async {
-            let mut streams = Streams::open(target.endpoints(), watchers as usize, watchers as usize).await?;
-            streams.create(watchers as usize, watch).await?;
-            then.await?;
-            streams.expect(events).await?;
-            Ok(streams)
-        };
-        let (streams, used) = target.measure(work).await?;
-        self.delivery.add(streams.seen().events);
-        drop(streams);
-        target.idle_for(SHORT_REST.min(self.size.rest())).await?;
-        Ok(used.per(1))
-    }
-
-    /// Returns how much more CPU time it takes to resume, than to start at the current revision. Agents get their event
-    /// after they have reconnected to a server that was killed.
-    async fn after_restart(&mut self, target: &mut Target, count: u64) -> Result<f64> {
-        let mut costs = [Vec::new(), Vec::new()];
-        for round in 0..self.size.or_tiny(5, 1) {
-            for (start, costs) in [FIRST, 0].into_iter().zip(&mut costs) {
-                let agents = Keys::new(&format!("restart/{round}/{start}/"), count);
-                target.restart()?;
-                let watch = |agent| resume(agents.get(agent), start);
-                costs.push(self.cpu(target, count, watch, assign(target.endpoints(), &agents), count).await?);
-            }
-        }
-        let [resumed, current] = costs.map(median);
-        Ok(resumed - current)
-    }
-
-    /// Like [`Resumes::after_restart`], for agents that have missed one change each. Their revisions are spread over
-    /// `starts`.
-    async fn missed(&mut self, target: &Target, count: u64, connections: u64, starts: Range<i64>) -> Result<f64> {
-        let agents = Keys::new(&format!("task/{}/", starts.end), count);
-        assign(target.endpoints(), &agents).await?;
-        let start = |agent| starts.start + (starts.end - starts.start) * agent as i64 / count as i64;
-        let mut costs = Vec::new();
-        for _ in 0..self.size.or_tiny(21, 1) {
-            let mut cpu = async |start: &dyn Fn(u64) -> i64, events| {
-                // Connecting costs the same in both cases, and varies by more than their difference.
-                let mut streams = Streams::open(target.endpoints(), connections as usize, connections as usize).await?;
-                target.idle_for(SHORT_REST.min(self.size.rest())).await?;
-                let work = async {
-                    streams.create(count as usize, |agent| resume(agents.get(agent), start(agent))).await?;
-                    streams.expect(events).await
-                };
-                let ((), used) = target.measure(work).await?;
-                self.delivery.add(streams.seen().events);
-                anyhow::Ok(used.per(1))
-            };
-            costs.push(cpu(&start, count).await? - cpu(&|_| 0, 0).await?);
-        }
-        Ok(median(costs))
-    }
-}
-
-async fn nothing() -> Result<()> {
-    Ok(())
-}
-
-/// Measures the CPU time of resuming, as history grows.
-pub(super) async fn cost(target: &mut Target, size: Size) -> Result<Figures> {
-    let [few, some, many] = [20_000, 50_000, 200_000].map(|changes| changes / size.pick(100, 10, 1));
-    let scaled = |watchers: u64| watchers / size.or_tiny(1, 50);
-    let mut resumes = Resumes { size, delivery: Delivery::default() };
+/// Measures agents that have missed one change each, and then agents that have missed all changes between them.
+pub(super) async fn cost(target: &Target, size: Size) -> Result<Figures> {
+    let [older, changes] = [50_000, 200_000].map(|changes| changes / size.pick(100, 10, 1));
+    let first = write_elsewhere(target, 0..older).await? + 1;
+    let last = write_elsewhere(target, older..older + changes).await?;
+    target.idle_for(size.rest()).await?;
     let mut figures = Figures::default();
 
-    let agents = scaled(500);
-    let last = write_elsewhere(target, size, 0..few).await?;
-    let over_few = resumes.missed(target, agents, agents, FIRST..last).await?;
-    write_elsewhere(target, size, few..some).await?;
-    figures.push(ONE_STREAM, Unit::Micros, resumes.missed(target, scaled(200), 1, FIRST..FIRST).await?);
-    figures.push(RESTART, Unit::Micros, resumes.after_restart(target, scaled(300)).await?);
-    let last = write_elsewhere(target, size, some..some + many).await?;
-    let first = last + 1 - (many / PUTS_PER_FILL).cast_signed();
-    let over_many = resumes.missed(target, agents, agents, first..last).await?;
-    figures.push(SPREAD, Unit::Micros, over_many);
-    figures.ratio(GROWTH, over_many, over_few);
+    let count = size.or_tiny(500, 10);
+    let agents = Keys::new("task/", count);
+    assign(target.endpoints(), &agents).await?;
+    let watch = |agent| resume(agents.get(agent), first + (last - first) * agent as i64 / count as i64);
+    let (micros, mut delivery) = cpu(target, count, watch, count).await?;
+    figures.push(SPREAD, Unit::Micros, micros);
 
     // The index helps least if every change concerns somebody.
-    let busy = scaled(BUSY_PREFIXES);
-    let events = busy * many / BUSY_PREFIXES;
-    let watch = |agent| resume(format!("other/{agent}/").into(), first);
-    let cpu = resumes.cpu(target, busy, watch, nothing(), events).await?;
-    figures.push(BUSY, Unit::Micros, cpu / events as f64);
+    let count = size.or_tiny(BUSY_PREFIXES, 20);
+    let events = count * changes / BUSY_PREFIXES;
+    let (micros, busy) = cpu(target, count, |agent| resume(format!("other/{agent}/").into(), first), events).await?;
+    figures.push(BUSY, Unit::Micros, micros / events as f64);
+    delivery.add(busy);
+    figures.delivery(delivery);
+    Ok(figures)
+}
 
-    let shared = Keys::new("shared/", many);
-    let inside = shared.clone();
-    let outside = Keys::new("beside/", many);
+/// Measures watchers of the same range, each of which resumes from another revision.
+pub(super) async fn one_range(target: &Target, size: Size) -> Result<Figures> {
+    let changes: u64 = size.pick(2_000, 20_000, 200_000);
+    let watchers: u64 = size.or_tiny(500, 10);
+    let [shared, inside, outside] = ["shared/", "shared/", "beside/"].map(|prefix| Keys::new(prefix, changes));
     let key = move |number: u64| if number.is_multiple_of(10) { inside.get(number) } else { outside.get(number) };
-    let last = write(target, 0..many, 10, key).await?;
+    let last = write(target, 0..changes, 10, key).await?;
     target.idle_for(size.rest()).await?;
-    let missed = |watcher| (watcher + 1) * (many / 10) / agents;
-    let events = (0..agents).map(missed).sum();
+    let missed = |watcher: u64| (watcher + 1) * (changes / 10) / watchers;
+    let events = (0..watchers).map(missed).sum();
     let watch = |watcher| watch_all(&shared, last + 1 - missed(watcher).cast_signed());
-    let cpu = resumes.cpu(target, agents, watch, nothing(), events).await?;
-    figures.push(ONE_RANGE, Unit::Micros, cpu / events as f64);
-
-    figures.delivery(resumes.delivery);
+    let (micros, delivery) = cpu(target, watchers, watch, events).await?;
+    let mut figures = Figures::default();
+    figures.push(ONE_RANGE, Unit::Micros, micros / events as f64);
+    figures.delivery(delivery);
     Ok(figures)
 }
 
@@ -191,7 +129,8 @@ pub(super) async fn cost(target: &mut Target, size: Size) -> Result<Figures> {
 pub(super) async fn fleet(target: &mut Target, size: Size) -> Result<Figures> {
     let agents = Keys::new("task/", size.pick(20, 1_000, 10_000));
     assign(target.endpoints(), &agents).await?;
-    write_elsewhere(target, size, 0..100 * agents.count()).await?;
+    write_elsewhere(target, 0..100 * agents.count()).await?;
+    target.idle_for(size.rest()).await?;
     let endpoints = if target.endpoints().len() == 1 {
         target.restart()?;
         target.endpoints()

@@ -10,19 +10,19 @@ use super::*;
 use crate::compare::Servers;
 use crate::load::block_on;
 use crate::load::connection::Endpoint;
-use crate::origin::Origin;
-use crate::report;
+use crate::{page, report};
 
 fn stentor() -> std::path::PathBuf {
     programs::stentor().to_owned()
 }
 
-/// Returns the faults of the server, and checks that the row has measured what its goals need.
+/// Returns the faults of the server, and checks that the row has measured what its goals and the page need.
 fn faults(row: &Row, binary: &Path) -> Vec<String> {
     let (name, stentor) = (row.name, stentor());
     let run = async { row.run(&mut Target::start(binary, row.setup, &stentor).await?, Size::Tiny).await };
     let figures = block_on(run).unwrap_or_else(|error| panic!("{name}: {error:#}"));
-    for Goal(figure, _) in row.goals.iter().filter(|goal| !goal.0.contains("1,000,000")) {
+    let of_goals = row.goals.iter().map(|goal| goal.0).filter(|figure| !figure.contains("1,000,000"));
+    for figure in of_goals.chain(page::figures_of(row)) {
         assert!(figures.get(figure).is_some(), "{name} has no {figure}");
     }
     assert!(
@@ -72,7 +72,7 @@ fn rows_run_on_etcd() {
     let Some(etcd) = programs::third_party_or_skip("STENTOR_TEST_ETCD_35") else { return };
     std::thread::scope(|scope| {
         for name in
-            ["kubernetes", "put-tls", "put-gateway", "get-auth", "list", "catchup", "relay-latency", "cluster-get"]
+            ["kubernetes", "put-tls", "put-gateway", "put-auth", "list", "catchup", "relay-latency", "cluster-get"]
         {
             scope.spawn(|| faults(Row::named(name).unwrap(), &etcd));
         }
@@ -83,11 +83,11 @@ fn rows_run_on_etcd() {
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn comparisons_have_both_sides_and_judge_every_goal() {
     let servers = Servers { server: Some(stentor()), peer: Some(stentor()), kine: None, endpoint: None, pid: None };
-    let compare = async { Ok(servers.compare(Row::named("fanout-key")?, Size::Tiny, 2, Origin::default()).await) };
+    let compare = async { Ok(servers.compare(Row::named("fanout-key")?, Size::Tiny, 2).await) };
     let outcome = block_on(compare).unwrap();
     assert_eq!(outcome.failures, [""; 0]);
     assert!(outcome.peer.find(events::CPU).unwrap().spread.is_some());
-    let goals = report::goals(&[outcome], ["a", "b"], Size::Full).unwrap().aligned();
+    let goals = report::goals(&[outcome], Size::Full).unwrap().aligned();
     assert!(goals.contains(events::CPU) && !goals.contains("not measured"), "{goals}");
 }
 
@@ -113,7 +113,7 @@ fn wrong_responses_and_failed_calls_end_a_load() {
         let call = async |endpoint, work| Clients::connect(&[endpoint], 1).await?.run(&work, Until::Count(1)).await;
         for setup in [Setup::Tls, Setup::Auth] {
             let target = Target::start(&stentor, setup, &stentor).await?;
-            let error = call(target.endpoint().clone(), Work::gets(&keys, false)).await.err();
+            let error = call(target.endpoint().clone(), Work::gets(&keys)).await.err();
             assert!(error.is_some_and(|error| error.to_string().contains("were wrong")), "the key doesn't exist");
             let anonymous = Endpoint { tls: None, token: None, ..target.endpoint().clone() };
             assert!(call(anonymous, Work::puts(&keys, VALUE_SIZE)).await.is_err());

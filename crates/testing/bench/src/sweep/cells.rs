@@ -1,4 +1,4 @@
-//! The cells of the sweep. docs/reference/benchmarks/rows.md describes them.
+//! The cells of the sweep.
 
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ pub(super) enum Operation {
     Put,
     /// A put that is guarded by a compare of its key.
     Txn,
+    /// Replays the whole history of a tenth of the keys.
     Resume,
     Renew {
         ttl_seconds: i64,
@@ -71,6 +72,16 @@ pub(super) const USUAL: Shape = Shape {
     time: Duration::from_secs(1),
 };
 
+impl Shape {
+    /// Returns a shape that only shows whether an operation works.
+    pub(super) fn tiny(self) -> Shape {
+        Shape { distance: self.distance, read_rate: self.read_rate, time: Duration::ZERO, ..USUAL }
+    }
+}
+
+/// Round-trip time between the members in the bursts.
+pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(20);
+
 /// A name, and the usual shape with this dimension raised by a factor.
 type Dimension = (&'static str, fn(u16) -> Shape);
 
@@ -99,7 +110,7 @@ const GRID: [(&str, Operation, &[Dimension]); 8] = [
 pub(super) const LEASES_PER_CALL: usize = 25;
 
 const ONCE: Shape = Shape { calls: 1, keys: 1, time: Duration::ZERO, ..USUAL };
-const APART: Shape = Shape { calls: 1, connections: 200, keys: 10, distance: Some(Duration::from_millis(20)), ..USUAL };
+const APART: Shape = Shape { calls: 1, connections: 200, keys: 10, distance: Some(ROUND_TRIP), ..USUAL };
 
 /// Loads that are large in several dimensions, and that a limit of the server has once failed or delayed.
 #[rustfmt::skip]

@@ -14,9 +14,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use tokio::time::timeout;
 
-use self::cells::Cell;
+pub(crate) use self::cells::ROUND_TRIP;
+use self::cells::{Cell, Shape};
 use self::tally::Tally;
+use crate::figures::{Figures, Unit};
 use crate::load::TIMEOUT;
+use crate::rows::Size;
+use crate::target::Target;
 
 /// A cell that takes more than this many times as long as on the peer is measured once more.
 const SUSPECT_RATIO: f64 = 1.2;
@@ -56,12 +60,42 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Prints all cells.
+pub(crate) fn list() {
+    println!("\nCells of the sweep. A name such as get/calls/30 raises one dimension of an operation by a factor.\n");
+    for Cell { name, shape, .. } in Cell::all() {
+        let Shape { connections, calls, keys, value_bytes, versions, distance, read_rate, .. } = shape;
+        print!("{name:<24}connections: {connections}, calls on each: {calls}, ");
+        print!("keys: {keys} of {value_bytes} B, versions: {versions}");
+        distance.inspect(|distance| print!(", round trip between three members: {distance:?}"));
+        read_rate.inspect(|rate| print!(", clients read {rate} B/s"));
+        println!();
+    }
+}
+
+/// Measures cells as one row. They share the server and its keys, so if there are several, they must only read.
+pub(crate) async fn row(target: &Target, size: Size, names: &[&str]) -> Result<Figures> {
+    let mut figures = Figures::default();
+    for name in names {
+        let cell = Cell::all().into_iter().find(|cell| cell.name == *name).context("there is no such cell")?;
+        let shape = if size == Size::Tiny { cell.shape.tiny() } else { cell.shape };
+        let tally = scene::measure_on(target, cell.operation, shape).await?;
+        tally.first_error.map_or(Ok(()), Err)?;
+        for (figure, time) in [("server CPU", tally.cpu), ("mean latency", tally.time)] {
+            let time = time.context("no operation has finished")?;
+            figures.push(format!("{figure}, {name}"), Unit::Micros, time.as_secs_f64() * 1e6);
+        }
+    }
+    figures.push("server RSS", Unit::Bytes, target.resident()?);
+    Ok(figures)
+}
+
 /// Returns the cells that match any pattern, or all if there is none.
 fn select(patterns: &[String]) -> Result<Vec<Cell>> {
     let mut cells = Cell::all();
     for pattern in patterns {
         let is_known = cells.iter().any(|cell| cell.matches(pattern));
-        ensure!(is_known, "no cell matches {pattern}: see docs/reference/benchmarks/rows.md");
+        ensure!(is_known, "no cell matches {pattern}: the command `list` shows them");
     }
     cells.retain(|cell| patterns.is_empty() || patterns.iter().any(|pattern| cell.matches(pattern)));
     Ok(cells)
@@ -131,7 +165,7 @@ mod tests {
 
     use stentor_harness::programs;
 
-    use super::cells::{Access, Operation, Shape, USUAL};
+    use super::cells::{Access, Operation};
     use super::*;
     use crate::load::block_on;
 
@@ -141,8 +175,7 @@ mod tests {
         let mut cells = Cell::all();
         cells.dedup_by_key(|cell| cell.operation);
         for Cell { name, operation, shape } in cells {
-            let shape = Shape { distance: shape.distance, read_rate: shape.read_rate, time: Duration::ZERO, ..USUAL };
-            let tally = block_on(scene::measure(programs::stentor(), operation, shape)).expect(&name);
+            let tally = block_on(scene::measure(programs::stentor(), operation, shape.tiny())).expect(&name);
             let clients = match operation {
                 Operation::Renew { .. } => 2,
                 Operation::Scattered(Access::Swaps) => 1,

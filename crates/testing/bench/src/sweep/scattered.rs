@@ -11,7 +11,7 @@ use super::scene::Scene;
 use super::steps::Watcher;
 use super::tally::Tally;
 use crate::load::clients::{Clients, Pace, Until};
-use crate::load::connection::{Call, Connection};
+use crate::load::connection::{Call, Connection, framed};
 use crate::load::keys::{pseudo_random, shuffled};
 use crate::load::watchers::{Streams, watch_all};
 use crate::load::work::{Turn, Work};
@@ -22,15 +22,18 @@ const PAGE_KEYS: u64 = 5_000;
 const SWAP_RATE: u32 = 1_500;
 const WATCHERS: usize = 3;
 
-/// Writes the store, and measures an access.
-pub(super) async fn measure(scene: &Scene, access: Access) -> Result<Tally> {
+/// Writes the store unless an earlier cell has left it there, and measures an access.
+pub(super) async fn measure(scene: &Scene<'_>, access: Access) -> Result<Tally> {
     let Scene { target, shape: Shape { keys: count, value_bytes, time, .. }, .. } = scene;
     let count = *count;
     let objects = Arc::new(Objects::new("/registry/pods/", count, *value_bytes..=*value_bytes));
     let keys = objects.keys.clone();
     let writers = Clients::connect(target.endpoints(), (count as usize / 30).min(512)).await?;
     let order = shuffled(0..count);
-    let loaded = writers.run(&swaps(&objects, order.clone()), Until::Count(count)).await?.revision;
+    let first = framed(&RangeRequest { key: keys.get(0), ..Default::default() });
+    let is_new = Call::connect(target.endpoint(), "KV/Range").await?.scan(first).await?.pairs == 0;
+    let missing = if is_new { count } else { 0 };
+    let loaded = writers.run(&swaps(&objects, order.clone()), Until::Count(missing)).await?.revision;
     let changes = swaps(&objects, shuffled(order));
     let changed = count / 3;
     if access == Access::Replay {
@@ -38,12 +41,14 @@ pub(super) async fn measure(scene: &Scene, access: Access) -> Result<Tally> {
     }
     let compaction = Call::connect(target.endpoint(), "KV/Compact").await?;
     let compact = async |revision| compaction.send::<()>(&CompactionRequest { revision, physical: true }).await;
-    compact(loaded).await?;
+    if is_new {
+        compact(loaded).await?;
+    }
     target.idle_for(*time / 16).await?;
 
     let create = WatchCreateRequest { prev_kv: true, ..watch_all(&keys, loaded + 1) };
     Ok(match access {
-        Access::Gets => scene.call(Work::gets(&keys, false)).await,
+        Access::Gets => scene.call(Work::gets(&keys)).await,
         Access::Lists => {
             let length = LIST_KEYS.min(count / 4);
             let list = move |turn: Turn| {

@@ -5,9 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::{Mode, Proxy};
-use stentor_harness::process::Processes;
 use stentor_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
@@ -26,14 +24,19 @@ use crate::load::keys::Keys;
 use crate::load::users::{Administrator, PASSWORD};
 use crate::load::watchers::{watch_all, watch_key};
 use crate::load::work::{Check, Turn, Work, put};
-use crate::target::{QUOTA, Setup, Target};
+use crate::target::{Setup, Target};
 
 /// Time for which a client beside the load waits for a response: the default of etcdctl.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Starts servers of `binary`, and measures an operation. Only a failure of the preparation is an error.
 pub(super) async fn measure(binary: &Path, operation: Operation, shape: Shape) -> Result<Tally> {
-    let (target, _links) = start(binary, shape.distance).await?;
+    let target = Target::start(binary, shape.distance.map_or(Setup::Single, Setup::Apart), binary).await?;
+    measure_on(&target, operation, shape).await
+}
+
+/// Like [`measure`], on servers that are already running.
+pub(super) async fn measure_on(target: &Target, operation: Operation, shape: Shape) -> Result<Tally> {
     let keys = Keys::new("sweep/", shape.keys);
     if !matches!(operation, Operation::Scattered(_)) {
         let writers = Clients::connect(target.endpoints(), if shape.versions > 1 { 256 } else { 32 }).await?;
@@ -52,29 +55,19 @@ pub(super) async fn measure(binary: &Path, operation: Operation, shape: Shape) -
     Scene { target, shape, keys, connections }.run(operation).await
 }
 
-/// Starts one member, or three at a distance with the leader first. The second result keeps their links open.
-async fn start(binary: &Path, distance: Option<Duration>) -> Result<(Target, Option<Processes>)> {
-    let Some(distance) = distance else { return Ok((Target::start(binary, Setup::Single, binary).await?, None)) };
-    let mut cluster = Processes::new(binary, 3, &[QUOTA])?.with_network()?.start()?;
-    cluster.network().set_all(&cluster.members(), Mode::Slow(distance / 2));
-    let mut target = Target::of_servers(std::mem::take(&mut cluster.servers))?;
-    target.lead_first().await?;
-    Ok((target, Some(cluster)))
-}
-
 /// Servers that have their keys, and the connections of the clients.
-pub(super) struct Scene {
-    pub(super) target: Target,
+pub(super) struct Scene<'a> {
+    pub(super) target: &'a Target,
     pub(super) shape: Shape,
     keys: Keys,
     connections: Vec<Connection>,
 }
 
-impl Scene {
+impl Scene<'_> {
     async fn run(&self, operation: Operation) -> Result<Tally> {
         let keys = self.keys.clone();
         Ok(match operation {
-            Operation::Get => self.call(Work::gets(&keys, false)).await,
+            Operation::Get => self.call(Work::gets(&keys)).await,
             Operation::List => self.call(Work::range(keys.all(), keys.count())).await,
             Operation::Put => self.call(Work::puts(&keys, self.shape.value_bytes)).await,
             Operation::PutIgnoringValue => {
@@ -201,7 +194,7 @@ impl Scene {
     }
 
     async fn get_beside_fast_client(&self) -> Tally {
-        let mut slow = std::pin::pin!(self.call(Work::gets(&self.keys, false)));
+        let mut slow = std::pin::pin!(self.call(Work::gets(&self.keys)));
         tokio::select! {
             tally = &mut slow => tally,
             Err(error) = self.keep_getting() => {

@@ -1,4 +1,8 @@
-//! The requests of a Kubernetes API server. docs/reference/benchmarks/rows.md explains the rates.
+//! The requests of a Kubernetes API server.
+//!
+//! The intervals are those of Kubernetes 1.34. The sizes of objects, the lives of pods and the lists of events are
+//! assumptions. Pods are updated instead of created and deleted, so that their number stays constant. Work that recurs
+//! every five minutes gets its share of the measured time.
 
 pub(crate) mod objects;
 
@@ -173,7 +177,7 @@ impl Cluster {
     }
 
     fn gets(&self) -> (Work, u64) {
-        (Work::gets(&self.types[PODS].keys, false), times(self.new_pods() * READS_PER_POD, self.seconds))
+        (Work::gets(&self.types[PODS].keys), times(self.new_pods() * READS_PER_POD, self.seconds))
     }
 
     /// Lists, counts, and reads of the current revision.
@@ -257,7 +261,7 @@ fn interleaved(counts: &[u64]) -> Vec<(usize, u64)> {
 
 /// Runs the requests of an API server at their fixed rates, with a watch of each resource type.
 pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
-    let seconds = size.pick(0.2, 3.0, COMPACTION / 3.0);
+    let seconds = size.pick(0.2, 3.0, COMPACTION / 5.0);
     let cluster = Cluster::new(size.pick(5, 200, 5_000), seconds, size.pick(10, 100, 1_000));
     let clients = Clients::connect(target.endpoints(), size.or_tiny(64, 8)).await?;
     for (work, count) in [cluster.grants(), cluster.creation(), cluster.past_updates()] {

@@ -20,6 +20,7 @@ use super::Size;
 use crate::account::{STOLEN, Steal};
 use crate::figures::{Figures, Unit};
 use crate::origin::Origin;
+use crate::report::{with_generated_part, write};
 
 /// Keys have eight digits, and the end of the last range needs a number too.
 const MAX_KEYS: u64 = 99_000_000;
@@ -67,8 +68,8 @@ pub(crate) struct Options {
     /// Commit of Stentor's binary, shown in the report
     #[arg(long)]
     commit: Option<String>,
-    /// Write the results to this page, docs/guides/sizing.md, in place of those with the same size of values
-    #[arg(long, value_name = "FILE")]
+    /// Write the results to this page, docs/guides/sizing.md
+    #[arg(long, value_name = "FILE", conflicts_with = "steps")]
     docs: Option<PathBuf>,
     #[arg(skip = Size::Full)]
     size: Size,
@@ -139,19 +140,6 @@ impl Options {
         );
         Ok(())
     }
-
-    /// Returns the command that repeats the run.
-    fn command(&self) -> String {
-        let steps = self.steps.iter().filter_map(Step::to_possible_value).map(|step| step.get_name().to_owned() + " ");
-        let keys: Vec<_> = self.keys.iter().map(|keys| report::short(*keys)).collect();
-        let Options { value_bytes, swap_rate, swap_clients, swap_seconds, watchers, pause_seconds, .. } = self;
-        let load = swap_clients.map_or(format!("--swap-rate {swap_rate}"), |count| format!("--swap-clients {count}"));
-        let swaps =
-            format!(" {load} --swap-seconds {swap_seconds} --watchers {watchers} --pause-seconds {pause_seconds}");
-        let steps = steps.collect::<String>();
-        let swaps = if self.includes(Step::Swaps) { &swaps } else { "" };
-        format!("cargo xtask bench large {steps}--keys {} --value-bytes {value_bytes}{swaps}", keys.join(","))
-    }
 }
 
 /// Measures and prints the results. After an error, it prints what it has measured so far.
@@ -163,7 +151,10 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     let result = measure(options, &mut report).await;
     report.tables(options).iter().for_each(|table| println!("\n{}", table.aligned()));
     result?;
-    options.docs.iter().try_for_each(|page| report.write(page, options, &origin))
+    options
+        .docs
+        .iter()
+        .try_for_each(|page| write(page, &with_generated_part(page, &report.summary(options, &origin)?)?))
 }
 
 async fn measure(options: &Options, report: &mut Report) -> Result<()> {

@@ -1,17 +1,15 @@
 //! The goals of a large store, and tables of its results.
 
-use std::path::Path;
-
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use super::{Costs, Options, PER_MILLION};
 use crate::figures::Figures;
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost};
 use crate::origin::Origin;
-use crate::report::{self, Table};
+use crate::report::Table;
 
-/// Goals by the name of their figure. docs/reference/benchmarks/rows.md explains them.
+/// Goals by the name of their figure. "Copy" is the time to copy and sync the data directory on the same disk.
 pub(super) const GOALS: &[Goal] = &[
     Goal("backup: first 64 KiB", AtMost(1.0)),
     Goal("backup / copy", AtMost(2.0)),
@@ -34,6 +32,24 @@ pub(super) const GOALS: &[Goal] = &[
     Goal("peak memory, last third / before", AtMost(1.05)),
     Goal("slowest reclaiming / period", AtMost(0.9)),
     Goal("refused", AtMost(0.0)),
+];
+
+/// The figures for the guide to sizing, with their labels there.
+const SUMMARY: &[(&str, &str)] = &[
+    ("data directory", "Data directory"),
+    ("memory", "Memory"),
+    ("restart after kill -9", "Restart after `kill -9`"),
+    ("restart, cold page cache", "Restart, cold page cache"),
+    ("new member", "Adding a member"),
+    ("backup", "Backup"),
+    ("restore", "Restore"),
+    ("hash of all keys", "Hashing all keys"),
+    ("deleting half: slowest put", "Slowest put while half the keys are deleted"),
+    ("compaction", "Compacting them"),
+    ("put p99, alone", "Put p99, undisturbed"),
+    ("new member: put p99", "Put p99, adding a member"),
+    ("backup: put p99", "Put p99, during backup"),
+    ("compaction: put p99", "Put p99, during compaction"),
 ];
 
 #[derive(Default)]
@@ -61,16 +77,22 @@ impl Report {
         tables.into_iter().filter(|table| table.0.len() > 1).collect()
     }
 
-    /// Replaces the section for this size of values in the generated part of a page, or adds it.
-    pub(super) fn write(&self, page: &Path, options: &Options, origin: &Origin) -> Result<()> {
-        let heading = format!("Values of {} bytes\n", options.value_bytes);
-        let tables: Vec<_> = self.tables(options).iter().map(Table::markdown).collect();
-        let new = format!("{heading}\n`{}`\n\nMeasured {origin}.\n\n{}", options.command(), tables.join("\n"));
-        let old = report::generated_part(page)?;
-        let others = old.split("### ").skip(1).filter(|section| !section.starts_with(&heading));
-        let mut sections: Vec<_> = others.chain([&*new]).map(|section| format!("### {}\n", section.trim())).collect();
-        sections.sort();
-        report::write(page, &report::with_generated_part(page, &sections.join("\n"))?)
+    /// Returns the generated part of the guide to sizing.
+    pub(super) fn summary(&self, options: &Options, origin: &Origin) -> Result<String> {
+        let keys: Vec<_> = self.sizes.iter().map(|costs| short(costs.keys)).collect();
+        let mut table = Table::new(&["Keys"]);
+        table.0[0].extend(keys.clone());
+        for (name, label) in SUMMARY {
+            let mut cells = vec![label.to_string()];
+            for costs in &self.sizes {
+                let figure = costs.figures.find(name).with_context(|| format!("{name} was not measured"))?;
+                cells.push(figure.unit.round(figure.value, None));
+            }
+            table.0.push(cells);
+        }
+        let command =
+            format!("cargo xtask bench large --keys {} --value-bytes {}", keys.join(","), options.value_bytes);
+        Ok(format!("{}\nMeasured with `{command}` on {origin}.\n", table.markdown()))
     }
 }
 

@@ -28,6 +28,7 @@ fn every_step_runs_and_measures_its_goals() {
         assert!(value.is_some_and(f64::is_finite), "{}: {value:?}", goal.0);
     }
     assert_eq!((report.tables(&options).len(), report.periods.len()), (4, 4));
+    assert!(report.summary(&options, &Origin::default()).unwrap().starts_with("| Keys | 1k | 2k |"));
 }
 
 #[test]
@@ -55,20 +56,4 @@ fn impossible_runs_are_refused_at_once() {
         let error = options(line).err().unwrap().to_string();
         assert!(error.contains(wanted), "{line}: {error}");
     }
-}
-
-#[test]
-fn the_page_keeps_the_results_for_other_values() {
-    let page = tempfile::NamedTempFile::new().unwrap();
-    std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/guides/sizing.md"), &page).unwrap();
-    for (value_bytes, seconds) in [(11, 1_111), (22, 2_222), (11, 3_333)] {
-        let options = options(&format!("restart --server a --keys 2k --value-bytes {value_bytes}")).unwrap();
-        let mut costs = Costs { figures: Figures::default(), keys: 2_000 };
-        costs.time("restart after kill -9", Duration::from_secs(seconds));
-        Report { sizes: vec![costs], ..Report::default() }.write(page.path(), &options, &Origin::default()).unwrap();
-    }
-    let text = std::fs::read_to_string(&page).unwrap();
-    assert!(!text.contains("1111.00 s") && text.contains("| 2222.00 s |") && text.contains("| 3333.00 s |"), "{text}");
-    assert!(text.contains("| 1111000.00 s (missed) | at most 0.625 s |"), "{text}");
-    assert!(text.contains("`cargo xtask bench large restart --keys 2k --value-bytes 22`"), "{text}");
 }

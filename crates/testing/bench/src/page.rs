@@ -1,0 +1,224 @@
+//! Generates the results in docs/reference/benchmarks.md and README.md from the saved figures of one run.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+
+use self::Kind::{Cpu, Mean, Median, Memory, P99, Rate};
+use crate::account::STOLEN;
+use crate::compare::Run;
+use crate::figures::{Figure, Unit};
+use crate::report::{Table, read, with_generated_part, write};
+use crate::rows::{ROWS, Row};
+
+pub(crate) const FIGURES: &str = "docs/reference/benchmarks.json";
+const PAGE: &str = "docs/reference/benchmarks.md";
+const COMMAND: &str = "cargo xtask bench headline";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Cpu,
+    Memory,
+    Median,
+    Mean,
+    P99,
+    Rate,
+}
+
+impl Kind {
+    fn name(self) -> &'static str {
+        match self {
+            Cpu => "CPU",
+            Memory => "memory",
+            Median => "median latency",
+            Mean => "mean latency",
+            P99 => "p99 latency",
+            Rate => "rate",
+        }
+    }
+}
+
+/// Names of figures, with their kinds.
+type Shown = &'static [(Kind, &'static str)];
+
+const RSS: (Kind, &str) = (Memory, "server RSS");
+const PUTS: Shown =
+    &[(Cpu, "server CPU per put"), RSS, (Median, "put p50"), (P99, "put p99"), (Rate, "puts per second")];
+const EVENTS: Shown =
+    &[(Cpu, "server CPU per event"), RSS, (Median, "event p50"), (P99, "event p99"), (Rate, "events per second")];
+
+/// What the page shows: a row, a label, its figures, and the kinds that the README shows too.
+#[rustfmt::skip]
+const CONTENTS: &[(&str, &str, Shown, &[Kind])] = &[
+    ("kubernetes", "Kubernetes with 5,000 nodes", &[(Cpu, "server CPUs"), RSS], &[Cpu, Memory]),
+    ("kubernetes", "Write by Kubernetes", &[(Median, "write p50"), (P99, "write p99")], &[]),
+    ("put-1", "Put, one client", PUTS, &[]),
+    ("put-100", "Put, 100 clients", PUTS, &[Cpu]),
+    ("cluster-put-100", "Put, three members", PUTS, &[]),
+    ("put-steady", "Steady puts", &[(Cpu, "server CPUs"), (Memory, "server RSS, peak")], &[]),
+    ("uncached", "Get of 3 kB", &[(Cpu, "server CPU, uncached/gets"), (Mean, "mean latency, uncached/gets")], &[]),
+    ("uncached", "List of 150 keys", &[(Cpu, "server CPU, uncached/lists"), (Mean, "mean latency, uncached/lists")], &[]),
+    ("uncached", "HashKV of 450 MB", &[(Cpu, "server CPU, uncached/hash"), (Mean, "mean latency, uncached/hash")], &[]),
+    ("uncached", "Reading a store of 450 MB", &[RSS], &[]),
+    ("megabytes", "Get of 1 MB",
+        &[(Cpu, "server CPU, uncached/megabytes"), RSS, (Mean, "mean latency, uncached/megabytes")], &[]),
+    ("leases", "Renewing 600 leases, members 20 ms apart",
+        &[(Cpu, "server CPU, burst/leases"), RSS, (Mean, "mean latency, burst/leases")], &[]),
+    ("fanout-key", "Event, 1,000 watchers of a key", EVENTS, &[Cpu]),
+    ("fanout-range", "Event, 10,000 watchers at full load", EVENTS, &[]),
+    ("fanout-streams", "Event, 100 streams", EVENTS, &[]),
+    ("watchers", "Creating one of 200,000 watchers", &[(Cpu, "server CPU per watcher")], &[]),
+    ("watchers", "200,000 watchers", &[RSS], &[]),
+    ("catchup", "Event replayed from memory",
+        &[(Cpu, "server CPU per event from memory"), (Memory, "server RSS, from memory")], &[]),
+    ("catchup", "Event replayed from disk",
+        &[(Cpu, "server CPU per event from disk"), (Memory, "server RSS, from disk")], &[Cpu]),
+    ("resume", "500 quiet watchers resume", &[(Cpu, "server CPU, 500 agents from spread revisions")], &[Cpu]),
+    ("resume", "Event, 1,000 busy watchers resume", &[(Cpu, "server CPU per event, 1,000 busy agents")], &[]),
+];
+
+/// Returns the names of the figures of a row that the page shows.
+pub(crate) fn figures_of(row: &Row) -> impl Iterator<Item = &'static str> {
+    CONTENTS.iter().filter(|(name, ..)| *name == row.name).flat_map(|(_, _, shown, _)| *shown).map(|(_, name)| *name)
+}
+
+/// A figure of both servers.
+struct Line<'a> {
+    label: &'static str,
+    kind: Kind,
+    is_in_readme: bool,
+    figures: [Option<&'a Figure>; 2],
+}
+
+impl Line<'_> {
+    /// Returns a ratio that is above 1 if Stentor is worse, or `None` if a server has failed.
+    fn ratio(&self) -> Option<f64> {
+        let [ours, theirs] = self.figures;
+        let ratio = ours?.value / theirs?.value;
+        Some(if self.kind == Rate { ratio.recip() } else { ratio })
+    }
+}
+
+fn lines(run: &Run) -> Vec<Line<'_>> {
+    let mut lines = Vec::new();
+    for (row, label, shown, in_readme) in CONTENTS {
+        let outcome = run.outcomes.iter().find(|outcome| outcome.row == *row);
+        for &(kind, name) in *shown {
+            let figures = outcome.map_or([None; 2], |outcome| [outcome.server.find(name), outcome.peer.find(name)]);
+            lines.push(Line { label, kind, is_in_readme: in_readme.contains(&kind), figures });
+        }
+    }
+    lines
+}
+
+fn table<'a>(run: &Run, lines: impl IntoIterator<Item = &'a Line<'a>>, with_spread: bool) -> String {
+    let mut table = Table::new(&["Load", "Stentor", run.origin.peer.as_deref().unwrap_or_default(), "Ratio"]);
+    for line in lines {
+        let show = |figure: &Figure| {
+            let unit = if matches!(figure.unit, Unit::Ratio) { " cores" } else { "" };
+            figure.unit.round(figure.value, figure.spread.filter(|_| with_spread)) + unit
+        };
+        let [ours, theirs] = line.figures.map(|figure| figure.map_or("no result".into(), show));
+        let ratio = line.ratio().map(|ratio| Unit::Ratio.round(ratio, None)).unwrap_or_default();
+        table.0.push(vec![format!("{}: {}", line.label, line.kind.name()), ours, theirs, ratio]);
+    }
+    table.markdown()
+}
+
+/// Returns the generated parts of the page and of the README.
+fn parts(run: &Run) -> [String; 2] {
+    let lines = lines(run);
+    let mut ranked: Vec<_> = lines.iter().collect();
+    ranked.sort_by(|a, b| b.ratio().unwrap_or(0.0).total_cmp(&a.ratio().unwrap_or(0.0)));
+    let worst = ranked[0];
+    let is_lost = |line: &&Line<'_>| line.ratio() > Some(1.0);
+
+    let stolen = run.outcomes.iter().flat_map(|outcome| [&outcome.server, &outcome.peer]);
+    let stolen = stolen.filter_map(|figures| figures.find(STOLEN)?.spread).map(|[_, high]| high).fold(0.0, f64::max);
+    let mut page = format!(
+        "Measured with `{COMMAND}` on {}. The machine's host took at most {} % of the CPU time in any round.\n",
+        run.origin,
+        Unit::Ratio.round(stolen * 100.0, None)
+    );
+    for outcome in &run.outcomes {
+        // Further lines may be the log of a failed server.
+        let notes = outcome.failures.iter().chain(&outcome.remarks).filter_map(|note| note.lines().next());
+        page.extend(notes.map(|note| format!("\nError in `{}`, {note}\n", outcome.row)));
+    }
+    page += &format!("\n## Where Stentor is worse\n\n{}", table(run, ranked.into_iter().filter(is_lost), true));
+    page += "\n## Where Stentor is better\n";
+    for (title, kinds) in
+        [("Server CPU", &[Cpu][..]), ("Memory", &[Memory]), ("Latency and throughput", &[Median, Mean, P99, Rate])]
+    {
+        let lines = lines.iter().filter(|line| kinds.contains(&line.kind) && line.ratio().is_some() && !is_lost(line));
+        page += &format!("\n### {title}\n\n{}", table(run, lines, true));
+    }
+    if lines.iter().any(|line| line.ratio().is_none()) {
+        page +=
+            &format!("\n## Not compared\n\n{}", table(run, lines.iter().filter(|line| line.ratio().is_none()), true));
+    }
+    page += "\n## The loads\n\n";
+    let rows = ROWS.iter().filter(|row| figures_of(row).next().is_some());
+    page.extend(rows.map(|row| format!("- `{}`: {}.\n", row.name, row.load)));
+
+    let chosen = lines.iter().filter(|line| line.is_in_readme && !std::ptr::eq(*line, worst));
+    let readme = format!(
+        "{}\nA ratio below 1 favours Stentor. The last row is the worst of [all results]({PAGE}).\nMeasured with `{COMMAND}` on {}, on {}.\n",
+        table(run, chosen.chain([worst]), false),
+        run.origin.date,
+        run.origin.machine.split(" (").next().unwrap_or_default(),
+    );
+    [page, readme]
+}
+
+fn load(root: &Path) -> Result<Run> {
+    serde_json::from_str(&read(&root.join(FIGURES))?).with_context(|| format!("{FIGURES} is invalid"))
+}
+
+/// Returns the path and the new text of both documents.
+fn documents(root: &Path, run: &Run) -> Result<Vec<(PathBuf, String)>> {
+    let paths = [PAGE, "README.md"].map(|name| root.join(name));
+    paths.iter().zip(parts(run)).map(|(path, part)| Ok((path.clone(), with_generated_part(path, &part)?))).collect()
+}
+
+/// Updates the documents of a clone from its saved figures.
+pub(crate) fn render(root: &Path) -> Result<()> {
+    documents(root, &load(root)?)?.iter().try_for_each(|(path, text)| write(path, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compare::Outcome;
+    use crate::figures::Figures;
+    use crate::origin::Origin;
+    use crate::rows::Size;
+
+    #[test]
+    fn the_documents_show_the_saved_figures() {
+        let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.."));
+        let run = load(root).unwrap();
+        for (path, text) in documents(root, &run).unwrap() {
+            stentor_harness::assert_current(&path, &text);
+        }
+        let is_complete = CONTENTS.iter().all(|(row, ..)| run.outcomes.iter().any(|outcome| outcome.row == *row));
+        assert!(is_complete && run.size == Size::Full, "{FIGURES} must come from a whole run of `{COMMAND}`");
+    }
+
+    #[test]
+    fn losses_and_failures_are_shown() {
+        let [server, peer] = [[2.0, 9.0, 20.0], [1.0; 3]].map(|values| {
+            let mut figures = Figures::default();
+            for (name, value) in ["put p50", "put p99", "puts per second"].into_iter().zip(values) {
+                figures.push(name, Unit::Count, value);
+            }
+            figures
+        });
+        let failures = vec!["it broke\nits log".into()];
+        let outcomes = vec![Outcome { row: "put-1".into(), server, peer, failures, remarks: Vec::new() }];
+        let [page, readme] = parts(&Run { origin: Origin::default(), size: Size::Full, outcomes });
+        assert!(readme.contains("| Put, one client: p99 latency | 9.0 | 1.0 | 9.0 |\n\n"), "{readme}");
+        let order = ["it broke", "is worse", "| 9.0 |", "| 2.0 |", "is better", "| 0.050 |", "no result"];
+        assert!(order.map(|text| page.find(text).unwrap()).is_sorted() && !page.contains("its log"), "{page}");
+    }
+}
