@@ -29,8 +29,10 @@ pub(crate) fn read_file(path: &str, values: &mut Values) -> Result<Vec<String>, 
         return Ok(Vec::new());
     }
     // A snippet of the file could show a password.
-    let root = serde_saphyr::from_str(&text)
-        .map_err(|error| usage!("{path}: {}", one_line(&error.without_snippet().to_string())))?;
+    let root = serde_saphyr::from_str(&text).map_err(|error| {
+        let message = error.without_snippet().render_with_formatter(&serde_saphyr::UserMessageFormatter);
+        usage!("{path}: {}", one_line(&message))
+    })?;
     let entries = |name: &str, value| match value {
         Value::Object(entries) => Ok(entries),
         Value::Null => Ok(Map::new()),
