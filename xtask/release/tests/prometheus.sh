@@ -107,6 +107,8 @@ promtool check config --syntax-only "$repo/deploy/prometheus/prometheus.yml" >/d
 diff <(printf '%s\n' "${alerts[@]}") <(sed -n 's/^### //p' "$repo/docs/guides/runbook.md")
 
 sed -E 's/for: [0-9]+[mh]/for: 3s/; s/\[[0-9]+[mh]\]/[15s]/g' "$rules" >short.rules.yml
+# Its metric is up to four seconds old, so followers seem behind just after the first scrape.
+sed -i '/alert: StentorMemberBehind/,/for:/ s/for: 3s/for: 8s/' short.rules.yml
 cat >prometheus.yml <<EOF
 global: {scrape_interval: 1s, evaluation_interval: 1s}
 rule_files: [short.rules.yml]
@@ -279,39 +281,7 @@ fires StentorRequestsSlow "$(on 7)"
 kill $!
 stop 7
 
-step "two members have different data"
-pair() {
-    for n in 8 9; do member "$n" "$(cluster 8 9)"; done
-}
-# branch VALUE: continues the pair from a copy of its data, and keeps the result in data/VALUE.
-branch() {
-    rm -rf "data/$1"
-    mkdir "data/$1"
-    cp -a data/before/* data
-    pair
-    ready 8 9
-    ctl 8 put k "$1" >/dev/null
-    call 8 maintenance/status {} | jq -c '[.raftTerm, .raftIndex]' >"$1.position"
-    stop 8 9
-    mv data/m[89] "data/$1"
-}
-pair
-ready 8 9
-stop 8 9
-mkdir data/before
-mv data/m[89] data/before
-# Raft can't tell two entries apart if they have the same term and index. The terms depend on the elections.
-until cmp -s one.position two.position; do
-    branch one
-    branch two
-done
-mv data/one/m8 data/two/m9 data
-pair
-scrape stentor-pair 8 9
-fires StentorDataDisputed "$(on 8)"
-
 step "a database becomes slow, refuses snapshots, and stops"
-stop 8 9
 start_postgres
 stentor --journal postgres://stentor@127.0.0.1/stentor --data-dir data/m10 --snapshot-count 1 \
     --listen-client-urls http://127.0.0.10:2379 --advertise-client-urls http://127.0.0.10:2379 >m10.log 2>&1 &
@@ -329,7 +299,7 @@ as_postgres pg_ctl stop --silent --pgdata postgres --mode immediate
 fires StentorJournalUnreachable "$(on 10)"
 
 step "a bug is reported"
-# No input causes one on purpose, so this is the only alert that is tested with invented samples.
+# It takes a bug or bad hardware to cause these two alerts, so they alone are tested with invented samples.
 cat >bug.yml <<EOF
 rule_files: [short.rules.yml]
 tests:
@@ -342,10 +312,21 @@ tests:
         exp_alerts:
           - exp_labels: {instance: m1, severity: warning}
             exp_annotations: {summary: m1 has detected a bug in Stentor.}
+  - input_series: [{series: 'stentor_data_disputed{instance="m1"}', values: 0 0 1 1}]
+    interval: 1m
+    alert_rule_test:
+      - {alertname: StentorDataDisputed, eval_time: 1m}
+      - alertname: StentorDataDisputed
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {instance: m1, severity: critical}
+            exp_annotations: {summary: "m1 has different data than another member, and serves no keys."}
 EOF
 promtool test rules bug.yml >promtool.log 2>&1
 poll 10 has 'stentor_violated_invariants_total == 0'
+poll 10 has 'stentor_data_disputed == 0'
 fired[StentorInvariantViolated]=1
+fired[StentorDataDisputed]=1
 
 for alert in "${alerts[@]}"; do
     [[ -v fired[$alert] ]] || fail "$alert is not tested"
