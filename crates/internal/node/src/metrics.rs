@@ -239,31 +239,39 @@ fn server(registry: &mut Registry) -> ServerMetrics {
         proposals_committed: registry
             .add("etcd_server_proposals_committed_total", "Index of the last committed proposal"),
         proposals_applied: registry.add("etcd_server_proposals_applied_total", "Index of the last applied proposal"),
-        proposals_pending: registry.add("etcd_server_proposals_pending", "Number of proposals waiting to be applied"),
-        proposals_failed: registry.add("etcd_server_proposals_failed", "Number of failed proposals"),
+        proposals_pending: registry
+            .add("etcd_server_proposals_pending", "Number of this member's proposals that await their result"),
+        proposals_failed: registry
+            .add("etcd_server_proposals_failed", "Number of proposals that hit the server's timeout"),
         slow_apply: registry.add(
             "etcd_server_slow_apply",
             "Number of batches of requests that took longer to apply than --warning-apply-duration",
         ),
-        slow_read_indexes: registry.add("etcd_server_slow_read_indexes", "Number of linearizable reads that timed out"),
+        slow_read_indexes: registry.add(
+            "etcd_server_slow_read_indexes",
+            "Number of linearizable reads that hit the server's timeout while waiting for the log",
+        ),
         read_indexes_failed: registry.add(
             "etcd_server_read_indexes_failed",
-            "Number of linearizable reads that failed because this member was stopping",
+            "Number of linearizable reads that failed because this member's replication had stopped",
         ),
         heartbeat_send_failures: registry.add(
             "etcd_server_heartbeat_send_failures",
-            "Number of times that a slow disk delayed the leader's heartbeats",
+            "Number of log writes that took over two heartbeat intervals while this member led others",
         ),
         learner_promote_successes: registry
             .add("etcd_server_learner_promote_successes", "Number of learners promoted through this member"),
         snapshot_apply_in_progress: registry.add(
             "etcd_server_snapshot_apply_in_progress_total",
-            "Number of stores that this member is receiving from other members",
+            "1 while this member receives a whole store from another member or from PostgreSQL",
         ),
         quota_backend_bytes: registry
-            .add("etcd_server_quota_backend_bytes", "Space quota in bytes, as set by --quota-backend-bytes"),
+            .add("etcd_server_quota_backend_bytes", "Space quota in bytes, or 2^63 - 1 if there is none"),
         id: registry.add("etcd_server_id", "ID of this member in hexadecimal, as a label"),
-        lease_expired: registry.add("etcd_debugging_server_lease_expired", "Number of expired leases"),
+        lease_expired: registry.add(
+            "etcd_debugging_server_lease_expired",
+            "Number of expired leases that this member revoked as the leader",
+        ),
         quota_bytes_left: registry.add("stentor_quota_bytes_left", "Bytes left until the space quota is reached"),
         answer_bytes_in_flight: registry.add(
             "stentor_answer_bytes_in_flight",
@@ -271,7 +279,7 @@ fn server(registry: &mut Registry) -> ServerMetrics {
         ),
         disk_unwritable: registry.add(
             "stentor_disk_unwritable",
-            "Whether this member can't write, because its disk is full or has failed, or it lacks file descriptors",
+            "Whether this member can't write, for example because its disk is full or it lacks file descriptors",
         ),
     }
 }
@@ -337,7 +345,8 @@ fn disk(registry: &mut Registry) -> DiskMetrics {
 fn mvcc(registry: &mut Registry) -> MvccMetrics {
     MvccMetrics {
         put: registry.add("etcd_mvcc_put", "Number of puts applied by this member"),
-        delete: registry.add("etcd_mvcc_delete", "Number of deletes applied by this member"),
+        delete: registry
+            .add("etcd_mvcc_delete", "Number of deletes applied by this member, plus keys deleted with their lease"),
         txn: registry.add("etcd_mvcc_txn", "Number of transactions that ran more than one operation"),
         range: registry.add("etcd_mvcc_range", "Number of range reads processed by this member"),
         db_total_size_in_bytes: registry
@@ -360,22 +369,25 @@ fn mvcc(registry: &mut Registry) -> MvccMetrics {
         ),
         keys: registry.add("etcd_debugging_mvcc_keys_total", "Number of keys"),
         current_revision: registry.add("etcd_debugging_mvcc_current_revision", "Current revision of the store"),
-        compact_revision: registry.add("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction"),
+        compact_revision: registry
+            .add("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction, or -1"),
         db_compaction_keys: registry
             .add("etcd_debugging_mvcc_db_compaction_keys", "Number of old versions of keys removed by compaction"),
         db_compaction_last: registry.add(
             "etcd_debugging_mvcc_db_compaction_last",
-            "Time at which the last compaction finished, in Unix seconds",
+            "Time at which the last compaction since the start finished, in Unix seconds, or 0",
         ),
-        total_put_size_in_bytes: registry
-            .add("etcd_debugging_mvcc_total_put_size_in_bytes", "Total size of the keys and values of all puts"),
+        total_put_size_in_bytes: registry.add(
+            "etcd_debugging_mvcc_total_put_size_in_bytes",
+            "Size of the keys, values and metadata put since the start",
+        ),
     }
 }
 
 fn lease(registry: &mut Registry) -> LeaseMetrics {
     LeaseMetrics {
         granted: registry.add("etcd_debugging_lease_granted", "Number of granted leases"),
-        revoked: registry.add("etcd_debugging_lease_revoked", "Number of revoked leases"),
+        revoked: registry.add("etcd_debugging_lease_revoked", "Number of revoked leases, including expired ones"),
         renewed: registry
             .add("etcd_debugging_lease_renewed", "Number of lease renewals while this member was the leader"),
         ttl: registry.add_with(
@@ -402,19 +414,24 @@ fn logins(registry: &mut Registry) -> LoginMetrics {
 
 fn network(registry: &mut Registry) -> NetworkMetrics {
     NetworkMetrics {
-        peer_sent_bytes: registry.add("etcd_network_peer_sent_bytes", "Number of bytes sent to each member"),
+        peer_sent_bytes: registry
+            .add("etcd_network_peer_sent_bytes", "Bytes of Raft messages and snapshots sent to each member"),
         peer_received_bytes: registry
-            .add("etcd_network_peer_received_bytes", "Number of bytes received from each member"),
-        peer_sent_failures: registry
-            .add("etcd_network_peer_sent_failures", "Number of messages to each member that were dropped"),
+            .add("etcd_network_peer_received_bytes", "Bytes of Raft messages and snapshots received from each member"),
+        peer_sent_failures: registry.add(
+            "etcd_network_peer_sent_failures",
+            "Number of Raft messages to each member that were dropped before sending",
+        ),
         peer_round_trip_time: registry.add_with(
             Family::new_with_constructor((|| doubling(0.0001, 16)) as fn() -> _),
             "etcd_network_peer_round_trip_time_seconds",
-            "Round-trip time to each member",
+            "Round-trip time to each member (Raft only)",
         ),
         known_peers: registry.add("etcd_network_known_peers", "Members that this member knows; always 1"),
-        active_peers: registry
-            .add("etcd_network_active_peers", "Whether this member is connected to each other member: 1 or 0"),
+        active_peers: registry.add(
+            "etcd_network_active_peers",
+            "Whether each other member is connected or, on PostgreSQL, active: 1 or 0",
+        ),
         rejected_peer_messages: registry
             .add("stentor_peer_rejected_messages", "Number of invalid messages received on the peer port, by reason"),
     }

@@ -31,18 +31,22 @@ impl RelayMetrics {
     /// Registers the metrics.
     pub fn new(registry: &mut Registry) -> RelayMetrics {
         RelayMetrics {
-            connected: registry.add("stentor_relay_connected", "1 while changes are received from the source"),
+            connected: registry
+                .add("stentor_relay_connected", "1 while the source is connected, responsive and not fenced"),
             source_revision: registry.add("stentor_relay_source_revision", "Newest known revision of the source"),
             lag_revisions: registry.add("stentor_relay_lag_revisions", "Number of known revisions that the copy lacks"),
-            lag_seconds: registry
-                .add("stentor_relay_lag_seconds", "Age of the oldest missing revision, or time without a connection"),
+            lag_seconds: registry.add(
+                "stentor_relay_lag_seconds",
+                "Time for which a known revision has been missing, or the source has been unreachable or fenced",
+            ),
             copied_bytes: registry
-                .add("stentor_relay_copied_bytes", "Size of the keys and values copied from the source"),
-            events: registry.add("stentor_relay_events", "Number of changes copied from the source"),
-            interruptions: registry.add("stentor_relay_interruptions", "Number of times that the source was lost"),
+                .add("stentor_relay_copied_bytes", "Size of the keys, values and metadata copied from the source"),
+            events: registry.add("stentor_relay_events", "Number of events copied from the watch on the source"),
+            interruptions: registry
+                .add("stentor_relay_interruptions", "Number of times that the watch on the source broke"),
             lists: registry.add("stentor_relay_lists", "Number of complete lists read from the source"),
             source_watches: registry
-                .add("stentor_relay_source_watches", "Number of watchers that needed events from the source"),
+                .add("stentor_relay_source_watches", "Number of times that a watcher needed events from the source"),
             verifications: registry
                 .add("stentor_relay_verifications", "Number of times that the whole copy has matched the source"),
             inherited_leases: registry

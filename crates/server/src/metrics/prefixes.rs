@@ -31,7 +31,7 @@ const GAUGES: [Gauge; 6] = [
     ("stentor_prefix_writes_per_second", "Changes per second over the last 10 seconds; may be estimated", |usage| {
         usage.writes_per_minute.value as f64 / 60.0
     }),
-    ("stentor_prefix_watchers", "Number of this member's watchers within the prefix", |usage| {
+    ("stentor_prefix_watchers", "Number of this member's watchers within the prefix; may be estimated", |usage| {
         usage.watchers.value as f64
     }),
 ];

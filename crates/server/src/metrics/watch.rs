@@ -51,7 +51,8 @@ impl WatchMetrics {
     pub(super) fn new(registry: &mut Registry) -> WatchMetrics {
         let watchers: Family<_, _> =
             registry.add("stentor_watch_watchers", "Number of watchers by state: synced, unsynced or blocked");
-        let canceled: Family<_, _> = registry.add("stentor_watch_canceled", "Number of cancelled watchers by reason");
+        let canceled: Family<_, _> =
+            registry.add("stentor_watch_canceled", "Number of watchers ended by a cancel request or by compaction");
         let changes: Family<_, _> = registry.add(
             "stentor_watch_history_changes",
             "Number of changes that watchers have read to catch up, by way: lookup or scan",
@@ -69,10 +70,7 @@ impl WatchMetrics {
                 "Number of open watch streams",
             ),
             watchers: registry.add("etcd_debugging_mvcc_watcher_total", "Number of watchers"),
-            behind: registry.add(
-                "etcd_debugging_mvcc_slow_watcher_total",
-                "Number of watchers that have not received all events yet",
-            ),
+            behind: registry.add("etcd_debugging_mvcc_slow_watcher_total", "Number of unsynced or blocked watchers"),
             synced: state("synced"),
             unsynced: state("unsynced"),
             // There is no event queue; every blocked watcher has at least one undelivered event.
@@ -100,7 +98,7 @@ impl WatchMetrics {
             ),
             slowest_lag_seconds: registry.add(
                 "stentor_watch_slowest_lag_seconds",
-                "Age in seconds of the oldest event that a watcher has not received yet",
+                "Age in seconds of the oldest event that is known to be waiting for a watcher",
             ),
             held_bytes: registry
                 .add("stentor_watch_held_bytes", "Bytes of recent events and history cached in memory for watchers"),

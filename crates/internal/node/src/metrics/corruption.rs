@@ -32,18 +32,22 @@ pub struct CorruptionMetrics {
 
 impl CorruptionMetrics {
     pub(super) fn new(registry: &mut Registry) -> CorruptionMetrics {
-        let damaged =
-            registry.add("stentor_data_damaged", "Whether this member has stopped serving because its data is damaged");
+        let damaged = registry.add(
+            "stentor_data_damaged",
+            "Whether this member has found its data damaged or outdated. May return to 0 before a repair ends",
+        );
         let disputed = registry.add(
             "stentor_data_disputed",
             "Whether this member serves no keys because its data differs from that of another, and no majority agrees",
         );
         let last_repair = registry.add(
             "stentor_last_repair_timestamp_seconds",
-            "Time at which this member last gave up its data to receive that of the others, or 0",
+            "Time at which this member last began to recover lost or damaged data from the others, or 0",
         );
-        let checks: Family<_, _> = registry.add("stentor_corruption_checks",
-            "Number of corruption checks started by this member, by result. Running checksums count only if they differ");
+        let checks: Family<_, _> = registry.add(
+            "stentor_corruption_checks",
+            "Number of periodic corruption checks as the leader, by result, plus mismatches of running checksums",
+        );
         let result = |name| checks.get_or_create_owned(&[("result", name)]);
         CorruptionMetrics {
             equal: result("equal"),

@@ -31,13 +31,15 @@ impl JournalMetrics {
                 "stentor_journal_failing",
                 "Whether exchanges with the database, or appends to it, are failing: 1 or 0",
             ),
-            lost: registry
-                .add("stentor_journal_lost", "Whether the database is known to have lost acknowledged writes: 1 or 0"),
+            lost: registry.add(
+                "stentor_journal_lost",
+                "1 while this member exits because the database has lost acknowledged writes",
+            ),
             position: registry.add("stentor_journal_position", "Position of the last row that this member has read"),
             bytes_since_snapshot: registry
                 .add("stentor_journal_bytes_since_snapshot", "Size of the rows after the newest snapshot"),
             exchanges: registry
-                .add("stentor_journal_exchanges", "Number of exchanges with the database, each of which is a commit"),
+                .add("stentor_journal_exchanges", "Number of attempts to poll or append to the journal (exchanges)"),
             failed_exchanges: registry
                 .add("stentor_journal_failed_exchanges", "Number of exchanges that have failed or timed out"),
             appended_rows: registry
@@ -47,7 +49,7 @@ impl JournalMetrics {
             append_duration: registry.add_with(
                 from_1_ms(),
                 "stentor_journal_append_duration_seconds",
-                "Latency of an exchange that appends a row",
+                "Latency of a successful append to the journal",
             ),
             snapshots: registry
                 .add("stentor_journal_snapshots", "Number of snapshots that this member has written to the database"),

@@ -78,17 +78,17 @@ impl RequestMetrics {
         let answered = registry.add_with(
             Family::<_, _>::new_with_constructor(from_1_ms),
             "etcd_server_request_duration_seconds",
-            "Latency of requests until the response",
+            "Latency of Range and Txn reads, and of key-value, lease and alarm proposals",
         );
         let applied = registry.add_with(
             Family::<_, _>::new_with_constructor(from_100_us),
             "etcd_server_apply_duration_seconds",
-            "Duration of applying the batch of log entries that contains the request",
+            "Duration of applying the batch that contains a key-value, lease or alarm request",
         );
         let ranges = registry.add_with(
             Family::<_, _>::new_with_constructor(from_100_us),
             "etcd_server_range_duration_seconds",
-            "Duration of reading a range from the store",
+            "Duration of reading from the store for a Range call",
         );
         RequestMetrics {
             answered: ByKind::new(answered, |kind, success| [("type", kind), ("success", success)]),

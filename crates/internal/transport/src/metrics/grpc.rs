@@ -80,7 +80,7 @@ impl GrpcMetrics {
         let handling = registry.add_with(
             Family::<_, _>::new_with_constructor(|| Durations::new(HANDLING_BUCKETS)),
             "grpc_server_handling_seconds",
-            "Duration of gRPC calls, except those that are slow by design, such as Lock and Defragment",
+            "Duration of unary calls, except inherently slow ones such as Lock. --metrics extensive adds streams",
         );
         // Alerts are based on unary calls. The client decides how long a stream lasts.
         let is_measured = |method, kind| match kind {

@@ -49,17 +49,20 @@ impl Metrics {
             ),
             closed: registry.add(
                 "stentor_connections_closed_for_memory",
-                "Number of connections that were closed because they held the most of --max-buffer-bytes",
+                "Number of connections that were closed to stay within --max-buffer-bytes",
             ),
         };
         Metrics {
             grpc: GrpcMetrics::new(registry, methods, measures_streams),
             connections: ConnectionMetrics::new(registry),
-            open_connections: registry.add("stentor_client_connections", "Number of open client connections"),
+            open_connections: registry.add(
+                "stentor_client_connections",
+                "Number of established connections on all ports, plus background tasks of the HTTP gateway",
+            ),
             budget,
             certificate_expiry: registry.add(
                 "stentor_certificate_expiry_timestamp_seconds",
-                "Time at which the first certificate in a file expires, in Unix seconds",
+                "Earliest expiry in each of this member's own certificate files, in Unix seconds. Excludes CA files",
             ),
         }
     }

@@ -16,7 +16,8 @@ These are all metrics that members and relays serve at `/metrics`, in the text f
 [Monitoring](../guides/monitoring.md) has alerts and a dashboard for them.
 
 A metric marked \\* appears only once it has a value: for example, when the member has started, has peers, or has an alarm.
-Those of prefixes need `--prefix-metrics`.
+Those of prefixes need `--prefix-metrics`, and those of the process need Linux. On a relay, the `etcd_` counters of
+puts, deletes, transactions and leases leave out what it copies or forwards.
 ";
 
 /// Headings by the first word of the names.
