@@ -18,12 +18,13 @@ These are all flags of `stentor` and `stentor relay`, apart from `--help`, `--ve
 - Each `ETCD_` variable also exists with the prefix `STENTOR_`. Flags take precedence over `STENTOR_` variables, and these over
   `ETCD_` variables.
 - `--config-file` names a YAML file with the names of the flags as keys, or in etcd's schema. Other flags and `ETCD_` variables are
-  then ignored, as in etcd; `STENTOR_` variables override the file.
+  then ignored, as in etcd; `STENTOR_` variables override the file. Passing a `--journal` flag as well is an error.
 - A size is a number of bytes, or has a unit: `kB`, `MB`, `GB` and `TB` are powers of 1,000, and `KiB`, `MiB`, `GiB` and `TiB` of 1,024.
 - A duration has the units `ns`, `us`, `ms`, `s`, `m`, `h`, `d` (24 hours) and `w`, as in `1m30s` or `7d`.
 - Flags marked **no effect** are accepted for compatibility with etcd, and cause a warning at startup.
 - Flags marked **not supported** prevent the server from starting, unless they are empty or have their default.
-  A member that already has data only warns about the discovery flags.
+  A Raft member that already has data only warns about the discovery flags.
+- With `--journal`, flags that need peers or a write-ahead log are refused.
 ";
 
 fn row(flag: &Flag) -> String {
