@@ -365,7 +365,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         between: Between::EtcdAndStentor,
         what: "If a client requests progress and then creates a watcher, etcd may send the progress notification after \
                the created response, with a revision below the watcher's start.",
-        reason: "Stentor responds to the requests of a stream in order.",
+        reason: "A notification must not move a watcher back before its start.",
         pattern: Pattern::LateProgress,
     },
     KnownDifference {
@@ -435,7 +435,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         between: Between::EtcdAndStentor,
         what: "With authentication enabled, etcd answers a transaction without compares and operations even if the client \
                has no valid token. Stentor refuses it.",
-        reason: "Every request needs a user.",
+        reason: "Every transaction needs a user.",
         pattern: Pattern::Answer(|request, etcd, stentor| {
             let refusals = [EtcdError::InvalidAuthToken, EtcdError::UserEmpty];
             if matches!(request, Request::Txn(txn) if *txn == TxnRequest::default())
@@ -450,7 +450,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         between: Between::EtcdAndStentor,
         what: "A write that is too large and not permitted fails with `request is too large` in etcd, and with the error \
                about the permission in Stentor.",
-        reason: "Stentor checks permissions before it does any work for a request.",
+        reason: "Stentor checks permissions before it proposes a write.",
         pattern: Pattern::Answer(|_, etcd, stentor| {
             let refusals = [EtcdError::PermissionDenied, EtcdError::InvalidAuthToken, EtcdError::UserEmpty];
             if matches!(etcd, Answer::Failed { text, .. } if text == EtcdError::RequestTooLarge.text())
