@@ -52,7 +52,12 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
     if source.is_empty() {
         return Err(usage!("`stentor relay` needs a source: set --source=https://HOST:2379"));
     }
-    if !cfg!(feature = "tls") && source.iter().any(|endpoint| endpoint.starts_with("https://")) {
+    let uses_tls = source.iter().any(|endpoint| endpoint.starts_with("https://"));
+    if !uses_tls && let Some(flag) = ["source-trusted-ca-file", "source-cert-file"].iter().find(|flag| values.has(flag))
+    {
+        return Err(usage!("--{flag} has no effect without TLS: use https:// URLs in --source"));
+    }
+    if uses_tls && !cfg!(feature = "tls") {
         return Err(usage!("an https:// source needs the feature `tls` of stentor-server: enable it"));
     }
     if config.node.history_retention.is_some() {
@@ -129,6 +134,15 @@ mod tests {
         assert_eq!(config.relay.unwrap().source, ["https://a:1", "b:2"]);
         let (config, _) = run(&["relay"], &[("STENTOR_SOURCE", "c:3"), ("ETCD_SOURCE", "d:4")]).unwrap();
         assert_eq!(config.relay.unwrap().source, ["c:3"]);
+    }
+
+    #[test]
+    fn certificates_for_a_source_without_tls_are_refused() {
+        for source in ["--source=a:1", "--source=http://a:1"] {
+            for flag in ["--source-trusted-ca-file=ca.crt", "--source-cert-file=tls.crt"] {
+                assert!(error(&["relay", source, flag]).to_string().contains("https://"));
+            }
+        }
     }
 
     #[test]

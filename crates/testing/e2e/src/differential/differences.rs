@@ -372,7 +372,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         id: "prev-kv-compacted",
         between: Between::EtcdAndStentor,
         what: "If compaction has removed the previous pair of a replayed event, etcd omits prev_kv. Stentor keeps the \
-               pair, or cancels the watcher as compacted.",
+               pair, or cancels the watcher as compacted, unless the history came from etcd without it.",
         reason: "With prev_kv, a missing previous pair means that the key was created. Kubernetes fails in this case.",
         pattern: Pattern::Part(|replay, got| {
             let before = revision_of(replay.expected) - 1;
