@@ -2,6 +2,7 @@
 //! on, or end with a justified error. The runs measure their coverage.
 
 mod model;
+mod scenarios;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll, Waker};
