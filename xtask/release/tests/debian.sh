@@ -65,7 +65,7 @@ on host stentorctl put hello world
 [[ $(stat --format %a:%u "$root/var/lib/stentor/data") == "700:$(on host id -u stentor)" ]] || fail "others can read the data"
 
 step "the settings that the configuration suggests work, also if the directory for backups is lost"
-sed -i -E '/cert-dir|initial-cluster/! s/^#([a-z-]+: )/\1/' "$config"
+sed -i -E '/cert-dir|initial-cluster|journal/! s/^#([a-z-]+: )/\1/' "$config"
 cp "$config" edited.yml
 rmdir "$root/var/backups/stentor"
 on host systemctl restart stentor
