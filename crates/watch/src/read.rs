@@ -212,6 +212,10 @@ fn previous(history: &dyn HistoryView, record: &Record) -> Result<Option<KeyValu
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+    use std::time::Duration;
+
     use stentor_mvcc::Store;
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::KeyInterval;
@@ -258,5 +262,29 @@ mod tests {
         // The last revision has 30 changes: all are measured, but only as many kept as the first piece needs.
         assert_eq!((read(10, true), read(10, false)), ((30, 8), (4, 4)));
         assert_eq!(read(9, true), (31, 8));
+    }
+
+    /// Quick reads run on threads that must not block.
+    #[test]
+    fn a_quick_read_does_not_wait_for_the_read_of_another_stream() {
+        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        for _ in 0..2 {
+            store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        }
+        let hub = Hub::new(&store, Default::default());
+        let view = store.view();
+        let last = view.revision();
+        let records = view.history(last, last).unwrap().map(Result::unwrap).collect();
+        let chunk = Arc::new(Chunk::new(last, last, records));
+        let watcher = Some(WatcherKey { slot: 0, generation: 0 });
+        let request = Request::PrevKvs { watcher, chunk, positions: vec![0], enough: 1_000 };
+        let read = Read { hub: hub.clone(), prev_kvs: hub.prev_kvs(), chunk_bytes: 1_000, request };
+        assert!(read.is_quick());
+
+        let _other_read = hub.chunks.read_lock(last, None).lock();
+        let (sender, receiver) = mpsc::channel();
+        thread::spawn(move || drop(sender.send(read.run())));
+        let done = receiver.recv_timeout(Duration::from_secs(20)).unwrap();
+        assert!(matches!(done.found, Found::PrevKvs { result: Ok(pairs), .. } if pairs.len() == 1));
     }
 }

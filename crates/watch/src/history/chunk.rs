@@ -370,3 +370,50 @@ impl Builder {
 pub(crate) fn weight(record: &Record) -> usize {
     record.encoded_pair().len() + size_of::<Record>()
 }
+
+#[cfg(test)]
+mod tests {
+    use stentor_mvcc::Store;
+    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+    use stentor_proto::KeyInterval;
+    use stentor_proto::etcdserverpb::PutRequest;
+
+    use super::*;
+
+    /// Returns a put of 1,000 bytes for each key, in a revision of its own.
+    fn puts(keys: &[&'static str]) -> Vec<Record> {
+        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        for &key in keys {
+            store.put(PutRequest { key: key.into(), value: vec![0; 1_000].into(), ..Default::default() }).unwrap();
+        }
+        let view = store.view();
+        view.history(Revision::FIRST, view.revision()).unwrap().map(Result::unwrap).collect()
+    }
+
+    #[test]
+    fn a_selection_among_many_other_keys_ends_when_it_has_enough() {
+        let mut keys = vec!["other"; MAX_SCANNED];
+        keys.extend(["k"; 10]);
+        let records = puts(&keys);
+        let third = records[MAX_SCANNED + 2].id.revision;
+        let last = records.last().unwrap().id.revision;
+        let chunk = Chunk::new(Revision::FIRST, last, records.into());
+        let span = Span::of(&KeyInterval::key("k"));
+        let mut selection = Selection::default();
+        chunk.select(&span, (chunk.from, chunk.to), 2_500, Options::default(), &mut selection);
+        assert_eq!(selection.positions.len(), 3);
+        assert_eq!(selection.to, third);
+    }
+
+    #[test]
+    fn the_first_records_tell_how_many_more_will_fill_a_chunk() {
+        let records = puts(&["k"; 3]);
+        let mut builder = Builder::new(Revision::FIRST, 10 * weight(&records[0]));
+        assert_eq!(builder.expected_records(), 1);
+        for record in records {
+            builder.push(record);
+        }
+        // Seven fit, and one more shows that the chunk is full.
+        assert_eq!(builder.expected_records(), 8);
+    }
+}

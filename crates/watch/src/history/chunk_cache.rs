@@ -80,3 +80,22 @@ impl ChunkCache {
         self.chunks.lock().clear();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunk_is_evicted_only_beyond_the_limit() {
+        let chunk = |revision| Arc::new(Chunk::new(revision, revision, Arc::new([])));
+        let first = Revision::FIRST;
+        let limit = 2 * chunk(first).bytes();
+        let cache = ChunkCache::new(limit);
+        cache.insert(chunk(first));
+        cache.insert(chunk(first.next()));
+        assert_eq!(cache.bytes(), limit);
+        cache.insert(chunk(first.next().next()));
+        assert_eq!(cache.bytes(), limit);
+        assert!(cache.get(first, None).is_none());
+    }
+}

@@ -41,6 +41,19 @@ fn keys_are_read_now_and_earlier() {
 }
 
 #[test]
+fn a_scan_of_more_keys_needs_no_more_memory() {
+    let peak_bytes = |keys: usize| {
+        let store = store();
+        store.txn().then_all((0..keys).map(|n| put(format!("{n:04}"), ""))).commit().unwrap();
+        let scan = || assert_eq!(store.scan(KeyRange::all()).count(), keys);
+        allocation_counter::measure(scan).bytes_max
+    };
+    let few = peak_bytes(1_000);
+    let many = peak_bytes(8_000);
+    assert!(many < 2 * few, "{many} bytes for many keys, {few} for few");
+}
+
+#[test]
 fn a_segment_excludes_the_keys_between_its_parts() {
     let store = store();
     let segment = || KeyRange::segment("a");

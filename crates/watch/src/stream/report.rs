@@ -307,6 +307,29 @@ mod tests {
         assert_eq!(visits(&stream), 5_000);
     }
 
+    #[test]
+    fn a_stream_lags_until_its_last_watcher_has_the_event() {
+        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let hub = Hub::new(&store, Default::default());
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        for _ in 0..2 {
+            stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
+            assert!(stream.next_response().unwrap().created);
+        }
+        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        let revision = store.view().revision();
+
+        stream.next_response().unwrap();
+        let halfway = hub.streams()[0].report();
+        assert_eq!(halfway.cursor, revision);
+        assert!(halfway.behind_since_unix_ms.is_some());
+
+        stream.next_response().unwrap();
+        let done = hub.streams()[0].report();
+        assert_eq!(done.cursor, revision.next());
+        assert_eq!(done.behind_since_unix_ms, None);
+    }
+
     /// Another member wrote the received store, so the commit times are unknown here.
     #[test]
     fn lag_is_unknown_after_the_store_was_replaced() {

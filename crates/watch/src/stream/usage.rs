@@ -46,10 +46,8 @@ impl Usage {
 
     /// Reverts [`Usage::reserve_range`].
     pub(super) fn release_range(&mut self, hub: &Hub, bytes: usize) {
-        if bytes > 0 {
-            self.long_range_bytes -= bytes;
-            hub.release_ranges(bytes);
-        }
+        self.long_range_bytes -= bytes;
+        hub.release_ranges(bytes);
     }
 
     pub(super) fn close(&mut self, hub: &Hub) {

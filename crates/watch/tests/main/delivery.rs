@@ -4,13 +4,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
+use prost::Message;
 use stentor_checks::ledger::revision_of;
 use stentor_mvcc::engine::memory::Disk;
 use stentor_mvcc::{ChangeId, Commit, Error, Observer as _, Record};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_watch::{History, HistoryView, Hub, StreamOptions, Tip, WatchStream};
+use stentor_watch::{History, HistoryView, Hub, Next, Outbox, StreamOptions, Tip, WatchStream};
 
 use crate::model::Write;
 use crate::requests::{from, key, range};
@@ -35,6 +36,44 @@ fn catching_up_packs_revisions_into_responses() {
     // The revision in a header is below the next event, and equals the store's revision after the last event.
     let headers: Vec<i64> = responses.iter().map(header_of).collect();
     assert_eq!(headers, [11, 4, 7, 10, 11]);
+}
+
+/// An outbox that takes many responses at once. Only then do watchers share their encoded events.
+#[derive(Default)]
+struct Unlimited(Vec<Vec<u8>>);
+
+impl Outbox for Unlimited {
+    fn room(&self) -> usize {
+        usize::MAX
+    }
+
+    fn begin(&mut self, len: usize) {
+        self.0.push(Vec::with_capacity(len));
+    }
+
+    fn put(&mut self, bytes: &[u8]) {
+        self.0.last_mut().unwrap().extend_from_slice(bytes);
+    }
+}
+
+#[test]
+fn watchers_of_the_same_key_get_previous_values_only_if_they_asked() {
+    let mut run = Run::plain();
+    let client = run.client();
+    run.put("a", "old");
+    let asked = [false, true, false];
+    for prev_kv in asked {
+        run.create(client, WatchCreateRequest { prev_kv, ..key("a") });
+    }
+    run.drain_all();
+    run.put("a", "new");
+    let mut out = Unlimited::default();
+    let next = run.clients[client].stream.fill(&mut out);
+    assert!(matches!(next, Next::Idle));
+    let mut responses: Vec<_> = out.0.iter().map(|bytes| WatchResponse::decode(&bytes[..]).unwrap()).collect();
+    responses.sort_by_key(|r| r.watch_id);
+    let received: Vec<bool> = responses.iter().map(|r| r.events[0].prev_kv.is_some()).collect();
+    assert_eq!(received, asked);
 }
 
 #[test]

@@ -19,3 +19,4 @@ mod known_bugs;
 mod large_revisions;
 mod reads;
 mod scale;
+mod source;

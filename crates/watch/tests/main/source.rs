@@ -1,0 +1,63 @@
+//! Watchers that receive their events from the source of a copied store.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use prost::Message;
+use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::mvccpb::{Event, KeyValue};
+use stentor_proto::{KeyInterval, Revision};
+use stentor_watch::{Feed, FeedItem, HubOptions, PermissionCheck, Source, StreamOptions};
+
+use crate::requests::key;
+use crate::run::Run;
+
+/// A source that has the same event for every watcher.
+#[derive(Clone)]
+struct OneEvent(Option<Event>);
+
+impl Source for OneEvent {
+    fn is_copied(&self, _: &KeyInterval) -> bool {
+        false
+    }
+
+    fn watch(&self, _: WatchCreateRequest) -> Box<dyn Feed> {
+        Box::new(self.clone())
+    }
+
+    fn void_below(&self) -> Option<Revision> {
+        None
+    }
+
+    fn permissions_version(&self) -> u64 {
+        0
+    }
+
+    fn check_permissions(&self, _: Vec<KeyInterval>) -> PermissionCheck {
+        Box::pin(async { Some(Vec::new()) })
+    }
+}
+
+impl Feed for OneEvent {
+    fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<FeedItem> {
+        self.0.take().map_or(Poll::Pending, |event| Poll::Ready(FeedItem::Events(vec![event])))
+    }
+
+    fn request_progress(&mut self) {}
+}
+
+#[test]
+fn events_from_the_source_count_as_sent() {
+    let pair = KeyValue { key: "k".into(), mod_revision: 2, ..KeyValue::default() };
+    let event = Event { kv: Some(pair), ..Event::default() };
+    let bytes = event.encoded_len() as u64;
+    let options = StreamOptions { source: Some(Arc::new(OneEvent(Some(event)))), ..StreamOptions::default() };
+    let mut run = Run::new(HubOptions::default(), options);
+    let client = run.client();
+    run.create(client, key("k"));
+    run.create(client, key("k"));
+    while run.response(client).is_some() {}
+    let sent = run.clients[client].stream.sent();
+    assert_eq!(sent.events, 2);
+    assert_eq!(sent.bytes, 2 * bytes);
+}
