@@ -13,10 +13,11 @@ use super::*;
 struct Pooler {
     running: Option<Running>,
     address: String,
+    stop: Signal,
 }
 
 impl Pooler {
-    async fn start(command: &mut Command, port: u16) -> Result<Pooler> {
+    async fn start(command: &mut Command, port: u16, stop: Signal) -> Result<Pooler> {
         let running = Running::start(command);
         let address = format!("127.0.0.1:{port}");
         let deadline = Instant::now() + TIMEOUT;
@@ -24,7 +25,7 @@ impl Pooler {
             ensure!(Instant::now() < deadline, "the pooler doesn't listen: {:?}", running.end());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Ok(Pooler { running: Some(running), address })
+        Ok(Pooler { running: Some(running), address, stop })
     }
 
     async fn check(&self, servers: &mut Servers) -> Result<()> {
@@ -38,9 +39,8 @@ impl Pooler {
 
 impl Drop for Pooler {
     fn drop(&mut self) {
-        // SIGKILL would leave the children of Pgpool-II running.
         if let Some(running) = self.running.take() {
-            running.signal(Signal::QUIT);
+            running.signal(self.stop);
             println!("{}", running.end().err);
         }
     }
@@ -63,7 +63,8 @@ async fn a_transaction_pooler_changes_nothing() -> Result<()> {
     let mut command = Command::new(pgbouncer);
     // PgBouncer refuses to run as root.
     command.args((whoami::username()? == "root").then_some("--user=nobody")).current_dir(&directory);
-    let pooler = Pooler::start(command.arg(file), port).await?;
+    // It has no handler for SIGQUIT, which the background jobs of a script ignore.
+    let pooler = Pooler::start(command.arg(file), port, Signal::KILL).await?;
     let url = Servers::url_of(std::slice::from_ref(&pooler.address)) + "?search_path=own";
     assert_fails(Member::new(&url, 1).read().await, ErrorKind::Refused, "dropped `search_path`");
     pooler.check(&mut servers).await
@@ -88,7 +89,11 @@ async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()
     }
     let file = directory.path().join("pgpool.conf");
     std::fs::write(&file, settings)?;
-    Pooler::start(Command::new(pgpool).args(["-n", "-f"]).arg(file), port).await?.check(&mut servers).await
+    // SIGKILL would leave its children running.
+    Pooler::start(Command::new(pgpool).args(["-n", "-f"]).arg(file), port, Signal::QUIT)
+        .await?
+        .check(&mut servers)
+        .await
 }
 
 #[tokio::test]
