@@ -11,7 +11,7 @@ pub(super) const FRAME_BYTES: usize = 16 << 10;
 /// of delaying the whole response.
 const OVERHANG_BYTES: usize = 4 << 10;
 
-/// Size of the first buffer of a frame, if the previous frame fitted into it.
+/// Minimum size of a frame's buffer.
 const SMALL_BYTES: usize = 512;
 
 /// Encoded responses with their prefixes, until the connection takes them.
@@ -46,7 +46,8 @@ impl Packer {
 
     fn reserve(&mut self, len: usize) {
         if self.bytes.capacity() == 0 {
-            let alike = if self.last > SMALL_BYTES { FRAME_BYTES + OVERHANG_BYTES } else { SMALL_BYTES };
+            // A frame keeps its whole buffer until it is sent, but the memory budget counts only its length.
+            let alike = (2 * self.last).clamp(SMALL_BYTES, FRAME_BYTES + OVERHANG_BYTES);
             self.bytes.reserve(alike.max(len.min(FRAME_BYTES)));
         }
     }
@@ -71,6 +72,17 @@ impl Outbox for Packer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn short_frames_have_small_buffers() {
+        let mut packer = Packer::default();
+        for _ in 0..3 {
+            packer.begin(1000);
+            packer.put(&[0; 1000]);
+            assert!(packer.bytes.capacity() <= 2 * packer.bytes.len());
+            packer.take().unwrap();
+        }
+    }
 
     #[test]
     fn frames_are_filled_completely() {

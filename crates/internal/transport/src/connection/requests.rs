@@ -6,7 +6,7 @@
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use futures::future::{BoxFuture, FutureExt};
@@ -21,6 +21,9 @@ use crate::connection::busy::BusyHandle;
 /// Maximum number of turns before the task yields to others. A call takes two or three turns, and each turn may
 /// transfer 64 KiB.
 const MAX_TURNS: usize = 4;
+
+/// Number of polls that a request needs to send a frame. One more within a turn means that it has got new work.
+const POLLS_PER_TURN: u32 = 2;
 
 /// Collects the requests that hyper starts on a connection, and what they start in turn.
 #[derive(Clone, Default)]
@@ -42,7 +45,8 @@ where
 pub(super) struct Requests {
     begun: Begun,
     busy: BusyHandle,
-    running: FuturesUnordered<BoxFuture<'static, ()>>,
+    running: FuturesUnordered<Request>,
+    turn: Arc<Turn>,
     wakes: Arc<Wakes>,
     of_connection: Waker,
     of_requests: Waker,
@@ -55,7 +59,15 @@ impl Requests {
         let waker = |part| Waker::from(Arc::new(PartWaker { part, wakes: wakes.clone() }));
         let of_connection = waker(CONNECTION);
         let of_requests = waker(REQUESTS);
-        Requests { begun, busy, running: FuturesUnordered::new(), wakes, of_connection, of_requests }
+        Requests {
+            begun,
+            busy,
+            running: FuturesUnordered::new(),
+            turn: Arc::default(),
+            wakes,
+            of_connection,
+            of_requests,
+        }
     }
 
     /// Schedules a poll of the connection, after its state was changed from outside.
@@ -72,12 +84,10 @@ impl Requests {
         let permit = ready!(self.busy.poll_ready(cx));
         self.wakes.begin(cx);
         for _ in 0..MAX_TURNS {
+            self.turn.begin();
             // `FuturesUnordered` may stop early and ask for another poll if requests wake themselves, as they do when
             // they send data.
-            for _ in 0..=self.running.len() {
-                if !self.wakes.take(REQUESTS) {
-                    break;
-                }
+            while !self.turn.is_over.load(Ordering::Relaxed) && self.wakes.take(REQUESTS) {
                 let mut cx = Context::from_waker(&self.of_requests);
                 while let Poll::Ready(Some(())) = self.running.poll_next_unpin(&mut cx) {}
             }
@@ -89,7 +99,7 @@ impl Requests {
             }
             let begun = std::mem::take(&mut *self.begun.0.lock());
             if !begun.is_empty() {
-                self.running.extend(begun);
+                self.running.extend(begun.into_iter().map(|future| Request::new(future, self.turn.clone())));
                 self.of_requests.wake_by_ref();
             }
             WorkAccount::count_rounds(1);
@@ -112,6 +122,52 @@ impl Drop for Requests {
     fn drop(&mut self) {
         // A request that began in the last poll of the connection has a clone of `begun`, and would keep itself alive.
         self.begun.0.lock().clear();
+    }
+}
+
+/// Ends the polling of requests when one of them comes round again. They are polled in the order of their wakeups, so all
+/// that were ready have run by then.
+///
+/// Waiting until none is ready wouldn't do: a writer on another core can wake watch streams as fast as they are polled,
+/// and their frames would pile up unsent.
+#[derive(Default)]
+struct Turn {
+    number: AtomicU32,
+    is_over: AtomicBool,
+}
+
+impl Turn {
+    fn begin(&self) {
+        self.number.fetch_add(1, Ordering::Relaxed);
+        self.is_over.store(false, Ordering::Relaxed);
+    }
+}
+
+/// A request that counts its polls in each turn.
+struct Request {
+    future: BoxFuture<'static, ()>,
+    turn: Arc<Turn>,
+    last_turn: u32,
+    polls: u32,
+}
+
+impl Request {
+    fn new(future: BoxFuture<'static, ()>, turn: Arc<Turn>) -> Request {
+        Request { future, turn, last_turn: 0, polls: 0 }
+    }
+}
+
+impl Future for Request {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let turn = self.turn.number.load(Ordering::Relaxed);
+        self.polls = if self.last_turn == turn { self.polls + 1 } else { 1 };
+        self.last_turn = turn;
+        if self.polls > POLLS_PER_TURN {
+            self.turn.is_over.store(true, Ordering::Relaxed);
+        }
+        self.future.as_mut().poll(cx)
     }
 }
 
@@ -226,6 +282,33 @@ mod tests {
             if now == CONNECTIONS * TURNS { Poll::Ready(()) } else { Poll::Pending }
         }));
         tasks.join_all().await;
+    }
+
+    #[tokio::test]
+    async fn requests_that_are_always_ready_do_not_starve_the_connection() {
+        const STREAMS: usize = 100;
+        let begun = Begun::default();
+        let polls = Arc::new(AtomicUsize::new(0));
+        let previous = Arc::new(Mutex::new(Waker::noop().clone()));
+        for _ in 0..STREAMS {
+            let polls = polls.clone();
+            let previous = previous.clone();
+            begun.execute(poll_fn(move |cx| {
+                polls.fetch_add(1, Ordering::SeqCst);
+                // Like a writer that has a new event for each stream as soon as it has run.
+                std::mem::replace(&mut *previous.lock(), cx.waker().clone()).wake();
+                Poll::<()>::Pending
+            }));
+        }
+        let mut longest_wait = 0;
+        let mut connection = poll_fn(|cx| {
+            longest_wait = longest_wait.max(polls.swap(0, Ordering::SeqCst));
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        let mut requests = Requests::new(begun, BusyQueue::new().handle());
+        assert!(requests.poll_with(Pin::new(&mut connection), &mut Context::from_waker(Waker::noop())).is_pending());
+        assert!((STREAMS..=3 * STREAMS).contains(&longest_wait), "{longest_wait}");
     }
 
     /// A lost wakeup would make this test wait forever.
