@@ -63,7 +63,7 @@ async fn a_transaction_pooler_changes_nothing() -> Result<()> {
     let mut command = Command::new(pgbouncer);
     // PgBouncer refuses to run as root.
     command.args((whoami::username()? == "root").then_some("--user=nobody")).current_dir(&directory);
-    // It has no handler for SIGQUIT, which the background jobs of a script ignore.
+    // PgBouncer ignores SIGQUIT if a script has started the tests in the background.
     let pooler = Pooler::start(command.arg(file), port, Signal::KILL).await?;
     let url = Servers::url_of(std::slice::from_ref(&pooler.address)) + "?search_path=own";
     assert_fails(Member::new(&url, 1).read().await, ErrorKind::Refused, "dropped `search_path`");
@@ -89,7 +89,7 @@ async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()
     }
     let file = directory.path().join("pgpool.conf");
     std::fs::write(&file, settings)?;
-    // SIGKILL would leave its children running.
+    // SIGKILL would leave the children of Pgpool-II running.
     Pooler::start(Command::new(pgpool).args(["-n", "-f"]).arg(file), port, Signal::QUIT)
         .await?
         .check(&mut servers)
