@@ -209,7 +209,8 @@ fn passwords_are_not_shown_while_they_are_typed() {
 #[test]
 fn learners_are_queried_with_the_login_of_another_member() {
     let two = two_stentors();
-    let (endpoints, url) = (format!("{},{}", two[0].address(), two[1].address()), free_url());
+    let endpoints = format!("{},{}", two[0].address(), two[1].address());
+    let url = free_url();
     let urls = format!("--peer-urls={url}");
     let output = until_done(&endpoints, &["member", "add", "c", "--learner", &urls]).out;
     let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"));

@@ -107,10 +107,12 @@ pub(crate) fn terminal() -> (File, impl Fn() -> Stdio) {
 
 /// Reads from a terminal until it shows `text`. Returns all that it has shown.
 pub(crate) fn read_until(terminal: &File, text: &str) -> String {
-    let (mut terminal, end) = (terminal.try_clone().unwrap(), text.as_bytes().to_vec());
+    let mut terminal = terminal.try_clone().unwrap();
+    let end = text.as_bytes().to_vec();
     let (send, read) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let (mut shown, mut byte) = (Vec::new(), [0]);
+        let mut shown = Vec::new();
+        let mut byte = [0];
         while !shown.ends_with(&end) && terminal.read_exact(&mut byte).is_ok() {
             shown.extend(byte);
         }

@@ -130,7 +130,8 @@ fn undo_takes_back_one_revision_and_keeps_later_changes() {
     let store = Broken::start();
     assert_eq!(Tool::ours().run(&store.0.address(), &["txn"], "\nput /app/a 1\ndel /app/tmp\n\n\n").code, 0);
     store.ok("put /app/name later");
-    let (before, endpoint) = (store.keys(), store.0.address());
+    let before = store.keys();
+    let endpoint = store.0.address();
     assert_eq!((store.run("undo 8").code, store.keys()), (128, before.clone()));
 
     let expected = format!(
@@ -338,7 +339,8 @@ fn an_interrupted_restore_says_how_to_finish_and_undo_it() {
     let revision = || store.json("get /app/a")["header"]["revision"].as_i64().unwrap();
 
     for signal in [Some("-INT"), Some("-TERM"), Some("-KILL"), None] {
-        let (proxy, base) = (Proxy::start(&store.0.address()).unwrap(), revision());
+        let proxy = Proxy::start(&store.0.address()).unwrap();
+        let base = revision();
         let (mut terminal, other_end) = terminal();
         let mut command = Tool::ours().command(&proxy.endpoint(), &words("restore-keys --prefix /app/ --at 3"));
         let mut child = command.stdin(other_end()).stdout(other_end()).stderr(other_end()).spawn().unwrap();

@@ -150,7 +150,8 @@ fn snapshots_pass_through_pipes_and_a_cut_one_leaves_nothing() {
 #[test]
 fn limits_and_times_take_units() {
     let server = stentor(&[]);
-    let (endpoint, put) = (server.address(), format!("put a {}", "x".repeat(1_010)));
+    let endpoint = server.address();
+    let put = format!("put a {}", "x".repeat(1_010));
     assert!(ours(&endpoint, &format!("{put} --max-request-bytes 1kB")).err.contains("larger than max"));
     assert_eq!(ok(&endpoint, "get a --dial-timeout=0s"), "");
     ok(&endpoint, &format!("{put} --max-request-bytes 1KiB"));

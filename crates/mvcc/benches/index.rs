@@ -55,7 +55,8 @@ fn put_again(bencher: Bencher<'_, '_>, keys: u64) {
 #[divan::bench(args = SIZES)]
 fn get(bencher: Bencher<'_, '_>, keys: u64) {
     let view = filled(keys).view();
-    let (at, mut n) = (Revision::MAX, 0);
+    let at = Revision::MAX;
+    let mut n = 0;
     let next = || {
         n += 1;
         key(scattered(n) % keys)
@@ -66,7 +67,8 @@ fn get(bencher: Bencher<'_, '_>, keys: u64) {
 #[divan::bench(args = SIZES)]
 fn page(bencher: Bencher<'_, '_>, keys: u64) {
     let view = filled(keys).view();
-    let (at, mut n) = (Revision::MAX, 0);
+    let at = Revision::MAX;
+    let mut n = 0;
     let next = || {
         n += 1;
         KeyInterval::from_key(key(scattered(n) % (keys - PAGE as u64)).into_bytes())

@@ -140,7 +140,8 @@ fn empty() -> Arc<Hub> {
 /// Encodes a change. This happens once per change, regardless of the number of watchers.
 #[divan::bench(args = [256, 4_096])]
 fn encode_change(bencher: Bencher<'_, '_>, value_size: usize) {
-    let (id, pair) = (ChangeId { revision: Revision::FIRST, sub: 0 }, pair(2, value_size));
+    let id = ChangeId { revision: Revision::FIRST, sub: 0 };
+    let pair = pair(2, value_size);
     bencher.bench_local(|| Record::put(id, 0, None, black_box(&pair)));
 }
 

@@ -144,7 +144,8 @@ fn request(key: &str, start_revision: i64) -> WatchCreateRequest {
 
 /// Reads until the event of revision `until`. Returns the revisions of the created response and of the events.
 async fn read_until(stream: &mut WatchStream, until: i64) -> (i64, Vec<i64>) {
-    let (mut created, mut events) = (0, Vec::new());
+    let mut created = 0;
+    let mut events = Vec::new();
     while events.last() != Some(&until) {
         let Some(response) = stream.next_response() else {
             stream.changed().await;

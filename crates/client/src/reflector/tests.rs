@@ -119,9 +119,13 @@ impl Run {
     fn new(seed: u64) -> Run {
         let mut random = Random::seeded(seed);
         let limits = [1, 30][random.next() as usize % 2];
-        let (keys, limit) = (1 + random.next() % 40, 1 + (random.next() % limits) as usize);
+        let keys = 1 + random.next() % 40;
+        let limit = 1 + (random.next() % limits) as usize;
         let origin = Origin(vec![Pairs::new()]);
-        let (store, copied, good, subscribers) = (Store::new(), Pairs::new(), Pairs::new(), Vec::new());
+        let store = Store::new();
+        let copied = Pairs::new();
+        let good = Pairs::new();
+        let subscribers = Vec::new();
         Run { random, keys, limit, origin, store, copied, good, subscribers, reached: BTreeMap::new() }
     }
 

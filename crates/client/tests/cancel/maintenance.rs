@@ -12,7 +12,8 @@ async fn reading_a_snapshot_is_cancel_safe() {
     let client = server.client();
     client.put_all((0..40).map(|n| (format!("/{n}"), vec![b'x'; 32 << 10]))).await.unwrap();
     let mut snapshot = client.member("pipe:1").unwrap().snapshot().await.unwrap();
-    let (mut bytes, mut drops) = (0, 0);
+    let mut bytes = 0;
+    let mut drops = 0;
     loop {
         match polled(1, snapshot.next()).await {
             // The stream verifies the hash at the end.

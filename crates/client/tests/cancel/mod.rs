@@ -65,7 +65,8 @@ async fn watch_next_is_cancel_safe() {
     let server = TestServer::start().await;
     let client = server.client();
     let mut watch = client.watch(KeyRange::prefix("k")).await.unwrap();
-    let (mut revisions, mut drops) = (Vec::new(), 0);
+    let mut revisions = Vec::new();
+    let mut drops = 0;
     for n in 0..50 {
         if n == 25 {
             server.network.cut();
@@ -193,7 +194,9 @@ async fn reads_and_pages_are_cancel_safe() {
     assert!(drops >= 1, "{drops}");
     assert_eq!(list.unwrap().pairs().len(), 25);
     let mut pages = client.list(KeyRange::prefix("k")).page_entries(10).pages();
-    let (mut keys, mut times, mut drops) = (Vec::new(), 1, 0);
+    let mut keys = Vec::new();
+    let mut times = 1;
+    let mut drops = 0;
     loop {
         match soon(polled(times, pages.next())).await {
             Some(Some(page)) => {

@@ -14,7 +14,8 @@ async fn waiting_for_a_reflector_is_cancel_safe() -> Result<()> {
     assert!(ready.is_ok() && drops >= 1, "{drops}");
     let mut drops = 0;
     for n in 0..10 {
-        let (key, revision) = (format!("k{n}"), copy.revision().next());
+        let key = format!("k{n}");
+        let revision = copy.revision().next();
         let (waited, _) = tokio::join!(soon(polled(1, copy.wait_for(revision))), server.put(&key, "v"));
         drops += usize::from(waited.is_none());
         copy.wait_for(revision).await?;
@@ -49,7 +50,8 @@ async fn subscriptions_are_cancel_safe() {
     let copy = client.reflect(KeyRange::prefix("k")).start();
     copy.ready().await.unwrap();
     let (_, mut changes) = copy.subscribe();
-    let (mut revisions, mut drops) = (Vec::new(), 0);
+    let mut revisions = Vec::new();
+    let mut drops = 0;
     for n in 0..50 {
         // Dropped after it is woken once or twice.
         let (mut taken, last) = tokio::join!(soon(polled(1 + n % 2, changes.next())), server.put("k", "v"));

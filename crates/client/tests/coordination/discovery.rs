@@ -64,7 +64,8 @@ async fn answering(channel: &Channel) -> Option<&'static str> {
 
 /// Calls until exactly these instances answer.
 async fn until_answered_by(channel: &Channel, names: &[&str]) -> Result {
-    let (due, expected) = (Instant::now() + TIMEOUT, names.iter().copied().collect::<BTreeSet<_>>());
+    let due = Instant::now() + TIMEOUT;
+    let expected = names.iter().copied().collect::<BTreeSet<_>>();
     loop {
         let mut seen = BTreeSet::new();
         for _ in 0..30 {

@@ -124,7 +124,8 @@ async fn an_existing_candidacy_takes_the_new_value() {
 #[tokio::test(start_paused = true)]
 async fn lead_campaigns_again_until_its_function_succeeds() {
     let server = TestServer::start().await;
-    let (one, two) = (server.client(), server.other_network().client());
+    let one = server.client();
+    let two = server.other_network().client();
     let calls = AtomicUsize::new(0);
     let work = one.election("/lead").campaign("one").lead(async |leadership| {
         match calls.fetch_add(1, Ordering::Relaxed) {
@@ -175,7 +176,8 @@ async fn lead_ends_with_the_lease_that_it_was_given() {
 async fn lead_resigns_although_a_task_keeps_the_leadership() {
     let server = TestServer::start().await;
     let client = server.client();
-    let (election, lease) = (client.election("/lead"), client.lease(Duration::from_secs(10)).await.unwrap());
+    let election = client.election("/lead");
+    let lease = client.lease(Duration::from_secs(10)).await.unwrap();
     for campaign in [election.campaign("one"), election.campaign("one").lease(&lease)] {
         let (keep, mut kept) = tokio::sync::mpsc::unbounded_channel();
         let work = campaign.clone().lead(async |leadership| {

@@ -60,7 +60,8 @@ impl TestServer {
     }
 
     fn new(server: TestMember) -> TestServer {
-        let (network, admin) = (Route::to(server.port()), Route::to(server.port()).client());
+        let network = Route::to(server.port());
+        let admin = Route::to(server.port()).client();
         TestServer { server, network, listeners: Arc::default(), admin }
     }
 

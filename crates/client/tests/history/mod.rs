@@ -95,7 +95,8 @@ async fn versions_include_deletions_and_compacted_history() {
 #[tokio::test(start_paused = true)]
 async fn versions_continue_across_pages() {
     let server = TestServer::start().await;
-    let (value, mut written) = ("x".repeat(1 << 20), Vec::<Revision>::new());
+    let value = "x".repeat(1 << 20);
+    let mut written = Vec::<Revision>::new();
     for _ in 0..10 {
         written.insert(0, server.put("a", &value).await);
     }
@@ -111,7 +112,8 @@ async fn lists_and_diffs_respect_segments_and_namespaces() {
     client.put_all([("/t", "2"), ("/t-x", "2"), ("/t/new", "2"), ("/t/same", "1")]).await.unwrap();
     client.delete("/t/gone").await.unwrap();
 
-    let (history, segment) = (client.history(), KeyRange::segment("/t"));
+    let history = client.history();
+    let segment = KeyRange::segment("/t");
     assert_eq!(texts(history.list(segment.clone(), then)).await, ["/t=1", "/t/gone=1", "/t/same=1"]);
     let differences = history.diff(segment, then, Moment::Now).read_all().await.unwrap();
     assert_eq!(describe(&differences), ["/t=1 -> /t=2", "-/t/gone=1", "+/t/new=2"]);

@@ -68,7 +68,8 @@ async fn leaderships_and_invalid_values_are_logged_with_full_keys() {
     assert!(size.borrow().is_none());
     assert!(log.contains("WARN message=can't decode a value key=\"/app/config/größe\""), "{}", log.0.lock().unwrap());
 
-    let (jobs, (stop, stopped)) = (client.json::<u32>("jobs/"), tokio::sync::oneshot::channel::<()>());
+    let jobs = client.json::<u32>("jobs/");
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let controller = jobs.controller().while_leading(&client.election("leader")).shutdown(stopped);
     let running = tokio::spawn(controller.run(async |_, _| RunResult::Ok(Next::on_change())));
     until(|| log.contains("INFO message=elected election=\"/app/leader\"\n")).await;

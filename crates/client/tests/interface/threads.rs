@@ -166,7 +166,8 @@ fn futures_are_moved(
     (client, lease, member): (&'static Client, &'static Lease, &'static Member),
     (builder, alarm): (ClientBuilder, Alarm),
 ) {
-    let (revision, id) = (Revision::FIRST, lease.id());
+    let revision = Revision::FIRST;
+    let id = lease.id();
     moved(Client::connect(["a:1"]));
     moved(builder.connect());
     moved(client.sync_endpoints());

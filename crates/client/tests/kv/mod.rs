@@ -16,7 +16,9 @@ use crate::harness::{TestServer, failed};
 async fn keys_and_values_accept_common_types() {
     let server = TestServer::start().await;
     let client = &server.client();
-    let (text, bytes, shared) = ("/a".to_owned(), b"/a".to_vec(), Bytes::from_static(b"/a"));
+    let text = "/a".to_owned();
+    let bytes = b"/a".to_vec();
+    let shared = Bytes::from_static(b"/a");
     client.put(&text, &bytes).await.unwrap();
     client.put(&bytes, &shared).await.unwrap();
     client.put(&shared, &text).await.unwrap();

@@ -126,7 +126,9 @@ async fn external_revocation_is_noticed_at_the_next_renewal() {
 async fn revoke_waits_until_the_keys_are_deleted() {
     let server = TestServer::start().await;
     let lease = with_key(&server.client()).await;
-    let (other, mut changes, lost) = (lease.clone(), lease.changes(), lease.lost());
+    let other = lease.clone();
+    let mut changes = lease.changes();
+    let lost = lease.lost();
     lease.revoke().await.unwrap();
     assert!(!exists(&server, "/svc/a").await);
     assert_eq!(other.state(), LeaseState::Lost(LeaseLoss::Revoked));
@@ -162,7 +164,9 @@ async fn dropping_the_last_handle_revokes_the_lease() {
     pass(Duration::from_secs(100)).await;
     assert!(is_alive(&clone));
     // Waiting for the lease doesn't keep it alive.
-    let (lost, doubted, _changes) = (clone.lost(), clone.doubted(), clone.changes());
+    let lost = clone.lost();
+    let doubted = clone.doubted();
+    let _changes = clone.changes();
     let begun = Instant::now();
     drop(clone);
     assert_eq!(lost.await, LeaseLoss::Revoked);

@@ -149,10 +149,12 @@ impl Endless {
 async fn unlimited_calls_fail_if_no_member_is_reachable() {
     for (call, refused) in Endless::ALL.into_iter().flat_map(|call| [(call, true), (call, false)]) {
         let server = TestServer::start().await;
-        let (network, silent) = (server.network.clone(), Arc::new(AtomicBool::new(false)));
+        let network = server.network.clone();
+        let silent = Arc::new(AtomicBool::new(false));
         let is_silent = silent.clone();
         let client = Client::builder(["a:1"]).connector(move |_| {
-            let (dialled, silent) = (network.dial(), is_silent.load(Ordering::Relaxed));
+            let dialled = network.dial();
+            let silent = is_silent.load(Ordering::Relaxed);
             async move { if silent { std::future::pending().await } else { dialled } }
         });
         let client = client.build().unwrap();
@@ -230,7 +232,8 @@ async fn members_are_listed() {
 fn futures_are_send() {
     fn is_send<T: Send>(_: T) {}
     fn check(client: &Client, member: &Member, snapshot: &mut Backup, lease: &Lease) {
-        let (id, leader) = (lease.id(), MemberId::new(1));
+        let id = lease.id();
+        let leader = MemberId::new(1);
         is_send((client.lease_list(), client.lease_revoke(id), client.lease_renew(id), client.alarm_list()));
         is_send((client.member_remove(leader), client.member_promote(leader), client.member_update(leader, [""])));
         is_send((member.status(), member.hash_kv(Revision::ZERO), member.defragment(), member.move_leader(leader)));

@@ -283,7 +283,9 @@ async fn slow_subscribers_receive_a_difference_and_delay_nobody() {
 /// the store.
 #[tokio::test(start_paused = true)]
 async fn the_reflector_converges_after_random_faults() {
-    let (mut lists, mut lagged, mut breaks) = (0, 0, 0);
+    let mut lists = 0;
+    let mut lagged = 0;
+    let mut breaks = 0;
     for seed in 0..12_u64 {
         let mut random = seed;
         let mut below = |bound: u64| {

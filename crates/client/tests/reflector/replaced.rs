@@ -18,7 +18,8 @@ const NEW: u64 = 8;
 /// Returns a client that reaches the old cluster until that has answered one range request, and the new one afterwards.
 /// Each cluster has a key named after it, and more keys than fit on a page.
 fn client(new_is_behind: bool) -> Client {
-    let (replaced, ids) = (Arc::new(AtomicBool::new(false)), AtomicI64::new(0));
+    let replaced = Arc::new(AtomicBool::new(false));
+    let ids = AtomicI64::new(0);
     let builder = scripted::client(move |asked| {
         let cluster_id = if replaced.load(Ordering::Relaxed) { NEW } else { OLD };
         let header = Some(ResponseHeader { cluster_id, revision: 5, ..ResponseHeader::default() });
@@ -28,7 +29,8 @@ fn client(new_is_behind: bool) -> Client {
                 if new_is_behind && cluster_id == NEW && request.revision > 0 {
                     return Err(EtcdError::FutureRev.into());
                 }
-                let (mut kvs, mut more) = (Vec::new(), false);
+                let mut kvs = Vec::new();
+                let mut more = false;
                 if !request.count_only {
                     replaced.store(true, Ordering::Relaxed);
                     kvs.push(mvccpb::KeyValue { key: cluster_id.to_string().into(), ..mvccpb::KeyValue::default() });

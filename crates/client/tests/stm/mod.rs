@@ -76,8 +76,11 @@ async fn disturbed(
 ) -> (Vec<u64>, u32) {
     let client = server.client();
     client.put_all([("a", "1"), ("b", "1"), ("w", "1")]).await.unwrap();
-    let (runs, seen) = (AtomicU32::new(0), std::sync::Mutex::new(Vec::new()));
-    let (runs, seen, hand) = (&runs, &seen, &server.other_network().client());
+    let runs = AtomicU32::new(0);
+    let seen = std::sync::Mutex::new(Vec::new());
+    let runs = &runs;
+    let seen = &seen;
+    let hand = &server.other_network().client();
     let committed = client.stm(|t| async move {
         number(&t, "a").await?;
         if runs.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -120,7 +123,8 @@ async fn every_isolation_level_prevents_the_documented_conflicts() {
 #[tokio::test(start_paused = true)]
 async fn deletions_by_others_conflict_only_with_keys_that_were_read() {
     let server = TestServer::start().await;
-    let (client, server) = (server.client(), &server);
+    let client = server.client();
+    let server = &server;
     for (is_read, attempts) in [(false, 1), (true, 2)] {
         client.put_all([("a", "1"), ("w", "1")]).await.unwrap();
         let committed = client.stm(async |t: Transaction| {
@@ -212,7 +216,8 @@ async fn unnecessary_calls_are_avoided() {
     assert_eq!((read.value, made()), (3, 3), "each key may be read at a different revision");
 
     // Values known from the conflict are not read again.
-    let (runs, hand) = (AtomicU32::new(0), server.other_network().client());
+    let runs = AtomicU32::new(0);
+    let hand = server.other_network().client();
     let (runs, hand) = (&runs, &hand);
     let wrote = client.stm(|t| async move {
         let sum = number(&t, "a").await? + number(&t, "b").await?;
@@ -229,7 +234,8 @@ async fn unnecessary_calls_are_avoided() {
 #[tokio::test(start_paused = true)]
 async fn transactions_give_up_after_the_maximum_number_of_attempts() {
     let server = TestServer::start().await;
-    let (runs, hand) = (AtomicU32::new(0), server.other_network().client());
+    let runs = AtomicU32::new(0);
+    let hand = server.other_network().client();
     let (runs, hand) = (&runs, &hand);
     let client = server.client();
     let hopeless = client.stm(|t| async move {
@@ -249,7 +255,8 @@ async fn compaction_during_a_run_restarts_it() {
     let server = TestServer::start().await;
     let client = server.client();
     client.put_all([("a", "1"), ("b", "1")]).await.unwrap();
-    let (runs, hand) = (AtomicU32::new(0), server.other_network().client());
+    let runs = AtomicU32::new(0);
+    let hand = server.other_network().client();
     let (runs, hand) = (&runs, &hand);
     let committed = client.stm(|t| async move {
         number(&t, "a").await?;

@@ -101,7 +101,8 @@ async fn fixed_tokens_are_never_refreshed() {
 
 #[tokio::test(start_paused = true)]
 async fn tokens_without_an_expiry_are_refreshed_only_after_a_refusal() {
-    let (gate, vault) = (Gate::new("", "jwt-1"), Vault::default());
+    let gate = Gate::new("", "jwt-1");
+    let vault = Vault::default();
     vault.put(Secret::token("jwt-1"));
     let client = with_vault(client(&gate), &vault);
     for _ in 0..3 {
@@ -149,7 +150,8 @@ fn refused(gate: &Arc<Gate>, refuses: Refuses) -> stentor_client::ClientBuilder 
 #[tokio::test(start_paused = true)]
 async fn watches_and_reflectors_wait_for_a_new_token() {
     for refuses in [Refuses::Calls, Refuses::Streams, Refuses::Watchers(EtcdError::InvalidAuthToken)] {
-        let (gate, vault) = (Gate::new("", "jwt-2"), Vault::default());
+        let gate = Gate::new("", "jwt-2");
+        let vault = Vault::default();
         vault.put(Secret::token("jwt-1"));
         let client = with_vault(refused(&gate, refuses), &vault);
         let copy = client.reflect(KeyRange::key("k")).start();
@@ -166,7 +168,8 @@ async fn watches_and_reflectors_wait_for_a_new_token() {
 
 #[tokio::test(start_paused = true)]
 async fn a_denied_permission_does_not_refresh_the_token() {
-    let (gate, vault) = (Gate::new("", "another"), Vault::default());
+    let gate = Gate::new("", "another");
+    let vault = Vault::default();
     vault.put(Secret::token("jwt-1"));
     let client = with_vault(refused(&gate, Refuses::Watchers(EtcdError::PermissionDenied)), &vault);
     failed(client.watch(KeyRange::key("k")).await, ErrorKind::PermissionDenied);
@@ -174,7 +177,8 @@ async fn a_denied_permission_does_not_refresh_the_token() {
 
 #[tokio::test(start_paused = true)]
 async fn rotated_passwords_are_used() {
-    let (gate, vault) = (Gate::new("old", "t-1"), Vault::default());
+    let gate = Gate::new("old", "t-1");
+    let vault = Vault::default();
     vault.put(Secret::password("me", "old"));
     let client = with_vault(client(&gate), &vault);
     assert_eq!(get(&client).await, Ok(()));
@@ -187,7 +191,8 @@ async fn rotated_passwords_are_used() {
 /// The server knows the new password before the source does.
 #[tokio::test(start_paused = true)]
 async fn watches_wait_for_the_new_password_after_a_change() {
-    let (gate, vault) = (Gate::new("old", "t-1"), Vault::default());
+    let gate = Gate::new("old", "t-1");
+    let vault = Vault::default();
     vault.put(Secret::password("me", "old"));
     let client = with_vault(refused(&gate, Refuses::Calls), &vault);
     assert_eq!(get(&client).await, Ok(()));
@@ -211,7 +216,8 @@ fn jwt(lifetime: Duration) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn a_jwt_is_replaced_before_it_expires() {
-    let (gate, vault) = (Gate::new("secret", &jwt(Duration::from_secs(1000))), Vault::default());
+    let gate = Gate::new("secret", &jwt(Duration::from_secs(1000)));
+    let vault = Vault::default();
     vault.put(Secret::password("me", "secret"));
     let client = with_vault(client(&gate), &vault);
     assert_eq!(get(&client).await, Ok(()));
@@ -258,7 +264,8 @@ async fn an_idle_client_logs_in_before_its_next_call() {
 
 #[tokio::test(start_paused = true)]
 async fn failing_credential_sources_are_retried_until_the_deadline() {
-    let (gate, vault) = (Gate::new("", "jwt-1"), Vault::default());
+    let gate = Gate::new("", "jwt-1");
+    let vault = Vault::default();
     let client = with_vault(client(&gate), &vault);
     let error = client.get("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
@@ -273,7 +280,8 @@ async fn failing_credential_sources_are_retried_until_the_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn refused_tokens_are_not_sent_again() {
-    let (gate, vault) = (Gate::new("", "jwt-1"), Vault::default());
+    let gate = Gate::new("", "jwt-1");
+    let vault = Vault::default();
     vault.put(Secret::token("jwt-1"));
     let client = with_vault(client(&gate), &vault);
     assert_eq!(get(&client).await, Ok(()));
@@ -287,7 +295,8 @@ async fn refused_tokens_are_not_sent_again() {
 
 #[tokio::test(start_paused = true)]
 async fn calls_with_a_valid_token_do_not_wait() {
-    let (gate, vault) = (Gate::new("", "jwt-1"), Vault::default());
+    let gate = Gate::new("", "jwt-1");
+    let vault = Vault::default();
     vault.put(Secret::token("jwt-1"));
     let answers = gate.clone();
     let client = scripted::client(move |asked| match asked.path.ends_with("/Put") {
@@ -307,7 +316,8 @@ async fn calls_with_a_valid_token_do_not_wait() {
 /// The timeout also applies to callers without a deadline, such as watches.
 #[tokio::test(start_paused = true)]
 async fn credential_sources_have_a_timeout() {
-    let (gate, vault) = (Gate::new("", "jwt-1"), Vault::default());
+    let gate = Gate::new("", "jwt-1");
+    let vault = Vault::default();
     vault.put(Secret::token("jwt-1"));
     vault.silent.store(true, Ordering::Relaxed);
     let client = with_vault(client(&gate), &vault);
@@ -323,7 +333,8 @@ async fn credential_sources_have_a_timeout() {
 #[tokio::test(start_paused = true)]
 async fn waiting_calls_share_the_failure_of_a_source() {
     const CALLS: u64 = 1000;
-    let (gate, vault) = (Gate::new("good", "t-1"), Vault::default());
+    let gate = Gate::new("good", "t-1");
+    let vault = Vault::default();
     let all = async |client: Client| {
         let mut calls = JoinSet::new();
         for _ in 0..CALLS {

@@ -29,7 +29,8 @@ fn that_is_silent() -> ClientBuilder {
 async fn a_silent_endpoint_hardly_delays_the_first_call() {
     let server = TestServer::start().await;
     for seed in 0..4 {
-        let (network, kept) = (server.network.clone(), Arc::new(Mutex::new(Vec::new())));
+        let network = server.network.clone();
+        let kept = Arc::new(Mutex::new(Vec::new()));
         let builder = Client::builder(["silent:1", "b:1"]).seed(seed).connector(move |endpoint| {
             let connected = match endpoint.authority() {
                 "silent:1" => {

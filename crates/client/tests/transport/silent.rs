@@ -13,7 +13,8 @@ use crate::harness::{TestServer, failed, soon, until};
 fn client(server: &TestServer, delay: impl Fn() -> Duration + Send + Sync + 'static) -> ClientBuilder {
     let network = server.network.clone();
     Client::builder(["a:1", "b:1", "c:1"]).connector(move |endpoint| {
-        let (network, delay) = (network.clone(), if endpoint.authority() == "a:1" { delay() } else { Duration::ZERO });
+        let network = network.clone();
+        let delay = if endpoint.authority() == "a:1" { delay() } else { Duration::ZERO };
         async move {
             tokio::time::sleep(delay).await;
             network.dial()

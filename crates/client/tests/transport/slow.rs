@@ -43,7 +43,8 @@ async fn a_busy_server_gets_few_additional_requests() {
     // Reads are slow; or everything is, including the status.
     for slow_path in ["/Range", ""] {
         let reads = Arc::new(AtomicUsize::new(0));
-        let (channel, counted) = (server.channel(), reads.clone());
+        let channel = server.channel();
+        let counted = reads.clone();
         let busy = TestListener::of_handler(axum::routing::any(async move |request: axum::extract::Request| {
             counted.fetch_add(request.uri().path().ends_with("/Range").into(), Ordering::Relaxed);
             if request.uri().path().ends_with(slow_path) {

@@ -48,7 +48,8 @@ fn acceptor(server: &Identity, clients: Option<&Authority>, shown: &Shown) -> Wr
     let shown = shown.clone();
     Arc::new(move |mut member| {
         let (client, pipe) = tokio::io::duplex(64 << 10);
-        let (accepting, shown) = (acceptor.accept(pipe), shown.clone());
+        let accepting = acceptor.accept(pipe);
+        let shown = shown.clone();
         tokio::spawn(async move {
             let mut stream = accepting.await?;
             assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));

@@ -17,7 +17,8 @@ use crate::transport::scripted::{self, End};
 async fn told(version: &'static str) -> Vec<String> {
     let asked = Arc::new(AtomicU64::new(0));
     let (told, mut events) = tokio::sync::mpsc::unbounded_channel();
-    let (counted, ids) = (asked.clone(), AtomicI64::new(0));
+    let counted = asked.clone();
+    let ids = AtomicI64::new(0);
     let builder = scripted::client(move |call| {
         let header = Some(ResponseHeader { cluster_id: 7, revision: 5, ..ResponseHeader::default() });
         if call.path.ends_with("/Watch") {

@@ -99,7 +99,8 @@ mod example;
 #[tokio::test(start_paused = true)]
 async fn the_example_repairs_its_routes_and_is_fenced() {
     let server = TestServer::start().await;
-    let (hand, client) = (server.other_network().client(), server.client());
+    let hand = server.other_network().client();
+    let client = server.client();
     server.put("/routes/orphan", r#""http://gone:1""#).await;
     server.put("/sites/blog", r#"{"host":"a","port":1}"#).await;
     let routes = hand.json::<String>("/routes/").reflect().start();

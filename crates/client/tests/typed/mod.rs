@@ -123,7 +123,8 @@ async fn lease(server: &TestServer) -> LeaseId {
 #[tokio::test(start_paused = true)]
 async fn updates_without_an_answer_are_not_applied_twice() {
     let server = TestServer::start().await;
-    let (network, counters) = (&server.network, server.client().json::<u32>("/count/"));
+    let network = &server.network;
+    let counters = server.client().json::<u32>("/count/");
     counters.put("a", &0).await.unwrap();
 
     // The answer is lost.

@@ -90,7 +90,9 @@ async fn thousands_of_lists_and_watches_can_be_started_at_once() {
     });
     let client = client.build().unwrap();
     let range = |n| KeyRange::key(format!("k{n}"));
-    let (begun, mut lists, mut watches) = (Instant::now(), JoinSet::new(), JoinSet::new());
+    let begun = Instant::now();
+    let mut lists = JoinSet::new();
+    let mut watches = JoinSet::new();
     (0..2000).for_each(|n| drop(lists.spawn(client.list(range(n)).into_future())));
     let listed: Vec<_> = soon(lists.join_all()).await;
     (0..2000).for_each(|n| drop(watches.spawn(client.watch(range(n)).into_future())));
@@ -105,7 +107,8 @@ async fn thousands_of_lists_and_watches_can_be_started_at_once() {
 #[tokio::test(start_paused = true)]
 async fn thousands_of_calls_fail_together_during_an_outage() {
     let client = Route::default().client();
-    let (begun, mut calls) = (Instant::now(), JoinSet::new());
+    let begun = Instant::now();
+    let mut calls = JoinSet::new();
     for _ in 0..3000 {
         calls.spawn(client.get("k").into_future());
         let watch = client.watch(KeyRange::all()).into_future();
@@ -218,7 +221,8 @@ async fn an_oversized_revision_ends_only_its_watcher() {
     const TOO_LARGE: End = End::Status(8, "grpc: trying to send message larger than max (9 vs. 4)");
     for large in [0, 4, 8] {
         let grown = Arc::new(AtomicBool::new(false));
-        let (is_large, key) = (grown.clone(), format!("k{large}"));
+        let is_large = grown.clone();
+        let key = format!("k{large}");
         let client = member(move |request, _| match request {
             RequestUnion::CreateRequest(create) if create.key == key && is_large.load(Ordering::Relaxed) => {
                 Err(TOO_LARGE)

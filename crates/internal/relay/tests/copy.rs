@@ -95,7 +95,9 @@ async fn change(client: &Client, random: &mut StdRng) -> bool {
 
 /// Compares all pairs at every revision that both can read.
 async fn compare(copy: &Copy, client: &Client, seed: u64) -> usize {
-    let (mut at, newest, mut compared) = (copy.relay.floor(), copy.relay.revision(), 0);
+    let mut at = copy.relay.floor();
+    let newest = copy.relay.revision();
+    let mut compared = 0;
     while at <= newest {
         if let Ok(list) = client.list(KeyRange::all()).at(at).await {
             let theirs: Vec<_> = list.pairs().iter().map(|pair| (pair.key().clone(), pair.value().clone())).collect();
@@ -117,7 +119,12 @@ async fn compare(copy: &Copy, client: &Client, seed: u64) -> usize {
 #[tokio::test(start_paused = true)]
 async fn a_copy_equals_its_source_after_any_interruption() {
     let mut changes = 0;
-    let (mut compared, mut cuts, mut source_restarts, mut restarts, mut compactions, mut lagging) = (0, 0, 0, 0, 0, 0);
+    let mut compared = 0;
+    let mut cuts = 0;
+    let mut source_restarts = 0;
+    let mut restarts = 0;
+    let mut compactions = 0;
+    let mut lagging = 0;
     for seed in 0..12 {
         let random = &mut StdRng::seed_from_u64(seed);
         let source = TestServer::start().await.unwrap();
@@ -235,7 +242,8 @@ async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() 
         }
         source
     }
-    let (original, disks) = (source_with("1").await, Disks::new());
+    let original = source_with("1").await;
+    let disks = Disks::new();
     let copy = Copy::start(&original, &disks).await;
     copy.relay.ready().await;
     copy.catch_up(&original).await;
@@ -293,8 +301,10 @@ async fn a_large_list_is_copied_in_several_entries() {
 
 #[tokio::test(start_paused = true)]
 async fn a_list_may_take_longer_than_the_source_keeps_its_history() {
-    let (source, random) = (TestServer::start().await.unwrap(), &mut StdRng::seed_from_u64(1));
-    let (client, disks) = (source.client(), Disks::new());
+    let source = TestServer::start().await.unwrap();
+    let random = &mut StdRng::seed_from_u64(1);
+    let client = source.client();
+    let disks = Disks::new();
     // About 25 pages.
     for first in (0..1_500).step_by(50) {
         client.put_all((first..first + 50).map(|n| (format!("/{n}"), vec![b'v'; 16 << 10]))).await.unwrap();

@@ -23,7 +23,8 @@ fn enabled() -> Result<(View, Caller), stentor_mvcc::Error> {
     let store = Store::open(MemoryEngine::open(&Disk::new())?, Default::default())?;
     let change = |change| store.execute(Op::Auth(AuthChange { change: Some(change) })).map(drop);
     for n in 0..USERS {
-        let (user, role) = (if n == 0 { "root".into() } else { format!("user{n}") }, format!("role{n}"));
+        let user = if n == 0 { "root".into() } else { format!("user{n}") };
+        let role = format!("role{n}");
         let role = if n == 0 { "root".into() } else { role };
         change(Change::UserAdd(AuthUserAddRequest { name: user.clone(), ..Default::default() }))?;
         if n > 0 {

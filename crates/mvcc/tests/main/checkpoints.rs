@@ -161,11 +161,13 @@ fn compacted_beyond_its_checkpoint(disk: &Disk) -> Store {
 fn a_large_store_opens_with_and_without_a_checkpoint_unless_it_is_stopped() {
     let disk = Disk::new();
     let mut store = open(&disk);
-    let (mut rng, value) = (StdRng::seed_from_u64(1), Bytes::from(vec![7; 100_000]));
+    let mut rng = StdRng::seed_from_u64(1);
+    let value = Bytes::from(vec![7; 100_000]);
     for round in 0..2 {
         assert!(!store.wants_index_checkpoint());
         for _ in 0..550 {
-            let (key, lease) = (vec![rng.random_range(b'a'..=b'z')].into(), rng.random_range(0..3));
+            let key = vec![rng.random_range(b'a'..=b'z')].into();
+            let lease = rng.random_range(0..3);
             store.put(PutRequest { key, value: value.clone(), lease, ..Default::default() }).unwrap();
             delete(&store, "m");
         }

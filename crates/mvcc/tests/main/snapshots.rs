@@ -103,7 +103,8 @@ fn snapshots_do_not_fall_silent_in_compacted_history() {
     }
     store.compact(store.view().revision()).unwrap();
     let mut snapshot = store.snapshot("9.8.7").unwrap();
-    let (mut bytes, mut remaining) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut remaining = Vec::new();
     while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
         bytes.extend_from_slice(&chunk);
         remaining.push(snapshot.remaining_bytes());

@@ -89,7 +89,8 @@ fn copy_at_once(from: &std::path::Path) -> tempfile::TempDir {
         files
     };
     for _ in 0..1000 {
-        let (before, copy) = (files(), temporary());
+        let before = files();
+        let copy = temporary();
         let copied = before.iter().all(|(name, ..)| std::fs::copy(from.join(name), copy.path().join(name)).is_ok());
         if copied && files() == before {
             return copy;

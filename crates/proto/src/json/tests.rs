@@ -98,7 +98,8 @@ fn all_messages_are_converted_in_both_directions() {
             let written: serde_json::Value = serde_json::from_slice(&json).unwrap();
             assert_eq!(written, reference(&original, true), "{}", message.name);
 
-            let (mut pieces, mut received) = (Vec::new(), Vec::new());
+            let mut pieces = Vec::new();
+            let mut received = Vec::new();
             let mut writer = PieceWriter::new(id, binary.len(), Style::Spaced, &mut pieces);
             for piece in binary.chunks(1 + case % 20).chain([&b"next"[..]]) {
                 received.extend_from_slice(piece);

@@ -82,7 +82,8 @@ async fn slow_lists_stay_within_the_memory_budget() {
         };
         let writes = async {
             let mut kv = server.kv();
-            let (mut puts, mut most) = (0, 0);
+            let mut puts = 0;
+            let mut most = 0;
             while listing.get() {
                 let sent = Instant::now();
                 kv.put(put("other", "v")).await.unwrap();

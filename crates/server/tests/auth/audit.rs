@@ -145,7 +145,8 @@ async fn refused_calls_are_recorded_even_if_they_only_read() {
     let mut records = after_set_up(log.records(server).await);
     records.retain(|record| record["result"] != "OK");
     let record = |method: &str, user: &str, error: EtcdError, details: Value| {
-        let (result, error) = (format!("{:?}", error.code()), error.text());
+        let result = format!("{:?}", error.code());
+        let error = error.text();
         let mut record = json!({"method": format!("/etcdserverpb.{method}"), "result": result, "error": error});
         let fields = record.as_object_mut().unwrap();
         if !user.is_empty() {
@@ -331,7 +332,8 @@ async fn a_client_that_outruns_the_log_waits_alone() {
     // This line is longer than the pipe.
     let success = ops((0..100).map(|key| Op::RequestPut(put(&format!("{key:01000}"), ""))).collect());
     server.kv().txn(TxnRequest { success, ..Default::default() }).await.unwrap();
-    let (mut kv, padded) = (server.kv(), put("padded", vec![0; 1_400_000]));
+    let mut kv = server.kv();
+    let padded = put("padded", vec![0; 1_400_000]);
     let mut putting = pin!(async move {
         for _ in 0..PUTS {
             kv.put(padded.clone()).await.unwrap();
@@ -393,7 +395,8 @@ async fn a_flood_of_refusals_is_counted_and_hides_nobody_else() {
     const CALLS: usize = 1_000;
     let log = Log::new();
     let server = start_member(&[&log.flag(), "--audit-log-reads"]).await;
-    let (nobody, alice) = (Token(String::new()), log_in(server.channel(), "alice").await);
+    let nobody = Token(String::new());
+    let alice = log_in(server.channel(), "alice").await;
     let mut watching = watch(&server, &nobody, vec![("x", ""); CALLS]).await;
     let mut anonymous = kv(&server, &nobody);
     for _ in 0..CALLS {

@@ -213,7 +213,8 @@ async fn guesses_in_json_count_against_the_same_address() {
     for number in 0..10 {
         let body = format!(r#"{{"name":"user {number}","password":"wrong"}}"#);
         let head = "POST /v3/auth/authenticate HTTP/1.1\r\nHost: localhost\r\nConnection: close";
-        let (mut pipe, mut response) = (server.pipe(), String::new());
+        let mut pipe = server.pipe();
+        let mut response = String::new();
         pipe.write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await.unwrap();
         pipe.read_to_string(&mut response).await.unwrap();
         assert!(response.contains(EtcdError::AuthFailed.text()), "{response}");

@@ -105,7 +105,8 @@ async fn forged_messages_do_not_stop_members() {
 async fn forged_claims_of_lost_data_take_no_member_down() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
-    let (victim, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let victim = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     let attacker = Attacker::new(&cluster).await;
     let ahead = Some(LogMark { term: 1, index: 1 << 40, checksum: None });
     let log = Some(LogSummary { term: 1, committed: ahead, last: ahead });
@@ -169,7 +170,9 @@ async fn invalid_snapshots_are_rejected_before_their_transfer() {
         RaftSnapshot { voters: Vec::new(), ..possible.clone() },
         RaftSnapshot { voters: vec![all(leader)], ..possible },
     ] {
-        let (from, receiver, term) = (all(leader), all(to), attacker.term);
+        let from = all(leader);
+        let receiver = all(to);
+        let term = attacker.term;
         let message = RaftMessage {
             kind: SNAPSHOT,
             from,

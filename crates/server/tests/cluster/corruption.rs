@@ -43,7 +43,8 @@ async fn compact(cluster: &TestCluster, number: usize, revision: i64) {
 }
 
 async fn disarm(cluster: &TestCluster, number: usize, member_id: u64) {
-    let (action, alarm) = (AlarmAction::Deactivate.into(), AlarmType::Corrupt.into());
+    let action = AlarmAction::Deactivate.into();
+    let alarm = AlarmType::Corrupt.into();
     let request = AlarmRequest { action, member_id, alarm };
     MaintenanceClient::new(cluster.channel(number)).alarm(request).await.unwrap();
 }
@@ -119,7 +120,8 @@ async fn a_starting_member_is_compared_before_it_serves() {
 async fn a_dispute_lasts_until_there_is_a_majority() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
-    let (absent, victim) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let absent = leader % 3 + 1;
+    let victim = (leader + 1) % 3 + 1;
     cluster.kill(absent).await;
     diverge(&cluster, victim).await;
     sleep(PERIOD).await;
@@ -151,7 +153,8 @@ async fn forged_claims_of_a_difference_stop_nobody() {
     let node = &cluster.member(1).node;
     let lineage = Some(Lineage { id: node.view().lineage().id, ..Default::default() });
     for from in [2, 3] {
-        let (cluster_id, applied) = (node.identity().cluster_id, node.view().applied().index);
+        let cluster_id = node.identity().cluster_id;
+        let applied = node.view().applied().index;
         let sender = Some(Sender { cluster_id, member_id: cluster.id(from), to: cluster.id(1), lineage });
         let claim = MessagesRequest { applied, checksum: 1, ..Default::default() };
         let requests = tokio_stream::iter([MessagesRequest { sender, ..Default::default() }, claim]);
@@ -168,7 +171,8 @@ async fn forged_claims_of_a_difference_stop_nobody() {
 async fn an_idle_leader_that_cannot_send_its_store_steps_down() {
     let mut cluster = TestCluster::start(3, &["--snapshot-count=10", "--snapshot-catchup-entries=10"]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
-    let (behind, intact) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let behind = leader % 3 + 1;
+    let intact = (leader + 1) % 3 + 1;
     cluster.stop(behind).await;
     let first = cluster.put(leader, "k", "v").await.unwrap();
     while cluster.member(leader).node.leadership.log_start() < 20 {
@@ -233,7 +237,8 @@ async fn a_member_with_another_hash_is_repaired() {
 async fn different_hashes_without_a_majority_raise_the_alarm() {
     let mut cluster = TestCluster::start(3, &[NEWEST]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
-    let (absent, victim) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let absent = leader % 3 + 1;
+    let victim = (leader + 1) % 3 + 1;
     let revision = cluster.put(victim, "k", "v").await.unwrap();
     cluster.kill(absent).await;
     cluster.corrupt(victim, revision);
@@ -250,7 +255,8 @@ async fn different_hashes_without_a_majority_raise_the_alarm() {
 #[tokio::test(start_paused = true)]
 async fn equal_members_never_raise_the_corrupt_alarm() {
     let mut cluster = TestCluster::start(3, &[&[NEWEST][..], &COMPACTED].concat()).await;
-    let (mut equal, mut revision) = (0, 0);
+    let mut equal = 0;
+    let mut revision = 0;
     let (rounds, pause_ms) = quick_or_full((4, 250), (12, 10));
     for round in 0..rounds {
         let leader = cluster.until_leader(&[1, 2, 3]).await;

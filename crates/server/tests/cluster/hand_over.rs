@@ -14,7 +14,8 @@ use crate::harness::put;
 
 /// Puts one key after the other until it is stopped. Returns the number of puts and the longest duration of one.
 async fn write(mut kv: KvClient<Channel>, name: String, stop: CancellationToken) -> (usize, Duration) {
-    let (mut count, mut slowest) = (0, Duration::ZERO);
+    let mut count = 0;
+    let mut slowest = Duration::ZERO;
     while !stop.is_cancelled() {
         let begun = Instant::now();
         kv.put(put(&format!("k-{name}-{count}"), "v")).await.unwrap();
@@ -29,7 +30,8 @@ async fn write(mut kv: KvClient<Channel>, name: String, stop: CancellationToken)
 #[tokio::test(start_paused = true)]
 async fn leadership_transfers_do_not_lose_delay_or_repeat_writes() {
     let cluster = TestCluster::start(3, &[]).await;
-    let (stop, mut writers) = (CancellationToken::new(), JoinSet::new());
+    let stop = CancellationToken::new();
+    let mut writers = JoinSet::new();
     for number in [1, 2, 3] {
         for writer in 0..4 {
             writers.spawn(write(cluster.kv(number), format!("{number}-{writer}"), stop.clone()));
@@ -54,7 +56,8 @@ async fn stopping_leaders_do_not_lose_or_delay_writes() {
     let mut written = 0;
     for round in 0..12 {
         let leader = cluster.until_leader(&[1, 2, 3]).await;
-        let (stop, mut writers) = (CancellationToken::new(), JoinSet::new());
+        let stop = CancellationToken::new();
+        let mut writers = JoinSet::new();
         for number in cluster.others(leader) {
             for writer in 0..8 {
                 writers.spawn(write(cluster.kv(number), format!("{round}-{number}-{writer}"), stop.clone()));

@@ -61,7 +61,8 @@ async fn one_of_competing_transactions_wins_and_every_member_has_the_same_histor
     let id = watching.watch(everything()).await;
     for version in 0..5 {
         let swap = async |member: usize| {
-            let (target, target_union) = (CompareTarget::Version.into(), Some(TargetUnion::Version(version)));
+            let target = CompareTarget::Version.into();
+            let target_union = Some(TargetUnion::Version(version));
             let compare = vec![Compare { key: "k".into(), target, target_union, ..Compare::default() }];
             let success = vec![RequestOp { request: Some(Request::RequestPut(put("k", version.to_string()))) }];
             let request = TxnRequest { compare, success, failure: Vec::new() };
@@ -100,7 +101,8 @@ async fn a_lease_lives_while_any_member_renews_it_and_expires_under_another_lead
 async fn a_lock_passes_between_clients_of_different_members() {
     let (cluster, _) = start(&[]).await;
     let lock = |member: usize| {
-        let (mut leases, mut locks) = (leases(&cluster, member), LockClient::new(cluster.channel(member)));
+        let mut leases = leases(&cluster, member);
+        let mut locks = LockClient::new(cluster.channel(member));
         tokio::spawn(async move {
             leases.lease_grant(LeaseGrantRequest { id: member as i64, ttl: 3600 }).await.unwrap();
             locks.lock(LockRequest { name: "k".into(), lease: member as i64 }).await.unwrap().into_inner().key
@@ -274,7 +276,8 @@ async fn a_loss_stops_all_members_until_it_is_accepted() {
 
 #[tokio::test(start_paused = true)]
 async fn a_loss_is_found_after_its_rows_were_trimmed() {
-    let (database, disks) = (Service::new(), Disks::new());
+    let database = Service::new();
+    let disks = Disks::new();
     let mut cluster = TestCluster::start_on_journal(&database, 1, &["--snapshot-count=10"]).await;
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
@@ -426,7 +429,8 @@ async fn our_client_leaves_a_member_without_a_database_within_seconds_and_resume
 
 #[tokio::test(start_paused = true)]
 async fn a_start_waits_for_the_database_unless_that_refuses_it() {
-    let (database, disks) = (Service::new(), Disks::new());
+    let database = Service::new();
+    let disks = Disks::new();
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
     let start = |seed| Instance::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);

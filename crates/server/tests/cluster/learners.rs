@@ -31,7 +31,9 @@ async fn promote(cluster: &TestCluster, learner: usize) {
 
 /// Writes until it is stopped. Returns the longest time between two responses, and their number.
 async fn write(mut kv: KvClient<Channel>, stop: CancellationToken) -> (Duration, usize) {
-    let (mut longest, mut last, mut count) = (Duration::ZERO, Instant::now(), 0);
+    let mut longest = Duration::ZERO;
+    let mut last = Instant::now();
+    let mut count = 0;
     while !stop.is_cancelled() {
         kv.put(put(&format!("k{count:05}"), "v")).await.unwrap();
         (longest, last, count) = (longest.max(last.elapsed()), Instant::now(), count + 1);

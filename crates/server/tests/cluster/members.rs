@@ -97,7 +97,8 @@ async fn concurrent_membership_changes_all_succeed() {
     let begun = Instant::now();
     let mut calls = JoinSet::new();
     for n in 0..9 {
-        let (mut members, url) = (cluster.membership(n % 3 + 1), format!("http://m9:{}", n + 10));
+        let mut members = cluster.membership(n % 3 + 1);
+        let url = format!("http://m9:{}", n + 10);
         calls.spawn(
             async move { members.member_add(MemberAddRequest { peer_ur_ls: vec![url], is_learner: true }).await },
         );
@@ -117,7 +118,8 @@ async fn concurrent_changes_that_endanger_the_majority_are_refused() {
     until(|| (1..=3).all(|n| cluster.member(n).node.view().members().iter().all(|m| !m.name.is_empty()))).await;
     let mut calls = JoinSet::new();
     for n in 1..=3 {
-        let (mut members, url) = (cluster.membership(n), format!("http://m9:{}", n + 10));
+        let mut members = cluster.membership(n);
+        let url = format!("http://m9:{}", n + 10);
         calls.spawn(
             async move { members.member_add(MemberAddRequest { peer_ur_ls: vec![url], is_learner: false }).await },
         );

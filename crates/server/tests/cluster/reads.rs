@@ -70,7 +70,8 @@ impl Number {
 async fn linearizable_reads_during_a_leader_change_are_not_stale() {
     let cluster = TestCluster::start(3, &[]).await;
     cluster.put(1, "k", "00000000").await.unwrap();
-    let (number, reads) = (Number::default(), Arc::new(AtomicU64::new(0)));
+    let number = Number::default();
+    let reads = Arc::new(AtomicU64::new(0));
     let mut callers = JoinSet::new();
     callers.spawn(number.clone().write([1, 2, 3].map(|member| cluster.kv(member)).into()));
     for member in [1, 2, 3, 1, 2, 3] {
@@ -101,7 +102,8 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
             ended.unwrap();
         }
     }
-    let (written, reads) = (number.0.load(Ordering::SeqCst), reads.load(Ordering::Relaxed));
+    let written = number.0.load(Ordering::SeqCst);
+    let reads = reads.load(Ordering::Relaxed);
     assert!(written > rounds as u64 / 2 && reads > 100, "{written} written, {reads} reads");
     assert!(unheard > 0, "no leader was replaced while it was isolated");
 }
@@ -116,7 +118,8 @@ async fn linearizable_reads_are_served_under_continuous_writes() {
     let written = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
-        let (mut member, written) = (cluster.kv(leader), written.clone());
+        let mut member = cluster.kv(leader);
+        let written = written.clone();
         writers.spawn(async move {
             for _ in 0..WRITES {
                 member.put(put(&format!("k{writer}"), "v")).await.unwrap();

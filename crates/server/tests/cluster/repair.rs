@@ -137,7 +137,8 @@ async fn an_empty_member_that_has_started_as_new_never_votes() {
 async fn a_member_with_an_older_copy_of_its_data_never_votes() {
     let (mut cluster, [a, b, c]) = started().await;
     cluster.until_caught_up(b, a).await;
-    let (id, last) = (cluster.id(b), cluster.member(a).node.view().applied().index);
+    let id = cluster.id(b);
+    let last = cluster.member(a).node.view().applied().index;
     cluster.stop(b).await;
     let older = copy(&cluster, b);
     cluster.restart(b).await;

@@ -89,7 +89,8 @@ async fn store_transfers_use_bounded_memory() {
     let learner = cluster.join(&[]).await;
     cluster.until_caught_up(learner, 1).await;
     assert!(cluster.hash(learner) == cluster.hash(1));
-    let (most, all) = (backlog.most(), VALUES * VALUE_BYTES);
+    let most = backlog.most();
+    let all = VALUES * VALUE_BYTES;
     assert!((1..all / 10).contains(&most), "{most} bytes of {all} at once");
 }
 
@@ -97,7 +98,8 @@ async fn store_transfers_use_bounded_memory() {
 #[tokio::test(start_paused = true)]
 async fn one_store_transfer_is_sufficient_under_load() {
     let (cluster, leader, lagging, received) = one_left_behind(5_000_000, &[]).await;
-    let (mut writer, mut kv) = (JoinSet::new(), cluster.kv(leader));
+    let mut writer = JoinSet::new();
+    let mut kv = cluster.kv(leader);
     writer.spawn(async move {
         loop {
             kv.put(put("k", "v")).await.unwrap();
@@ -193,7 +195,8 @@ async fn failed_transfers_are_repeated_with_growing_pauses() {
     }
 
     let mut cluster = TestCluster::start(1, &["--heartbeat-interval=20"]).await;
-    let (disk, begun) = (Arc::new(Full::default()), std::time::Instant::now());
+    let disk = Arc::new(Full::default());
+    let begun = std::time::Instant::now();
     cluster.received = Some(disk.clone());
     cluster.add_and_join(true).await.unwrap();
     until(|| disk.0.load(Ordering::Relaxed) >= 8).await;
@@ -226,7 +229,8 @@ async fn a_member_votes_and_acknowledges_while_its_store_is_replaced() {
 async fn the_only_intact_store_may_lag() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
-    let (follower, lagging) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let follower = leader % 3 + 1;
+    let lagging = (leader + 1) % 3 + 1;
     cluster.put(lagging, "k-early", "v").await.unwrap();
     cluster.stop(lagging).await;
     cluster.put(follower, "k-late", "v").await.unwrap();

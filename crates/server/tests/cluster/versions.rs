@@ -19,7 +19,8 @@ async fn install(cluster: &mut TestCluster, number: usize, version: u32) {
     cluster.stop(number).await;
     cluster.supported_versions.insert(number, version);
     cluster.restart(number).await;
-    let (node, id) = (&cluster.member(number).node, cluster.id(number));
+    let node = &cluster.member(number).node;
+    let id = cluster.id(number);
     until(|| node.view().members().get(id).is_some_and(|member| member.version == version)).await;
 }
 

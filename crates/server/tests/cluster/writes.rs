@@ -48,15 +48,18 @@ async fn a_transaction_at_a_compacted_revision_has_no_effect_on_any_member() {
         assert_eq!((cluster.get(number, &key).await.unwrap(), cluster.list(number, false).await.kvs.len()), (None, 10));
     }
     // While history is compacted, each transaction is applied completely or not at all, and equally on all members.
-    let (mut done, mut refusals) = (0, 0);
+    let mut done = 0;
+    let mut refusals = 0;
     for round in 0..20 {
         let newest = cluster.put(1, "k1", "v").await.unwrap();
         let mut calls = JoinSet::new();
         for number in [1, 2, 3] {
-            let (key, mut kv) = (format!("k-{round}-{number}"), cluster.kv(number));
+            let key = format!("k-{round}-{number}");
+            let mut kv = cluster.kv(number);
             calls.spawn(async move { (number, kv.txn(put_and_look_back(&key, newest - 1)).await.is_ok()) });
         }
-        let (mut kv, compact) = (cluster.kv(round % 3 + 1), CompactionRequest { revision: newest, physical: false });
+        let mut kv = cluster.kv(round % 3 + 1);
+        let compact = CompactionRequest { revision: newest, physical: false };
         kv.compact(compact).await.unwrap();
         while let Some(call) = calls.join_next().await {
             let (number, is_done) = call.unwrap();
@@ -109,7 +112,8 @@ async fn concurrent_puts_share_a_log_sync() {
     let log = &cluster.disks(1).log;
     let before = log.syncs();
     cluster.stall(1).set(true);
-    let (mut puts, kv) = (JoinSet::new(), cluster.kv(1));
+    let mut puts = JoinSet::new();
+    let kv = cluster.kv(1);
     for n in 0..PUTS {
         let mut kv = kv.clone();
         puts.spawn(async move { kv.put(put(&format!("k{n}"), "v")).await });

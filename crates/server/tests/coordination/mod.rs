@@ -33,7 +33,8 @@ async fn lock(channel: Channel, name: &str, lease: i64) -> Result<String, Status
 async fn wait_for_lock(server: &TestMember, name: &str, lease: i64) -> Waiting {
     let before = queue(server, name).len();
     let waiting = tokio::spawn({
-        let (channel, name) = (server.channel(), name.to_owned());
+        let channel = server.channel();
+        let name = name.to_owned();
         async move { lock(channel, &name, lease).await }
     });
     until(|| queue(server, name).len() > before).await;

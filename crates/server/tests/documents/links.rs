@@ -37,7 +37,9 @@ fn leads_somewhere(document: &Path, link: &str) -> bool {
 
 #[test]
 fn every_link_and_path_exists() {
-    let (mut documents, mut checked, mut broken) = (Vec::new(), 0, Vec::new());
+    let mut documents = Vec::new();
+    let mut checked = 0;
+    let mut broken = Vec::new();
     documents_below(&root(), &mut documents);
     for document in &documents {
         let text = prose(document);

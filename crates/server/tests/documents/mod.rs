@@ -38,7 +38,8 @@ fn tests_below(directory: &Path, found: &mut Vec<(String, String)>) {
 
 /// Returns the test functions in a source file with their documentation.
 fn tests_in(source: &str) -> BTreeMap<String, String> {
-    let (mut is_test, mut says) = (false, String::new());
+    let mut is_test = false;
+    let mut says = String::new();
     let mut found = BTreeMap::new();
     for line in source.lines().map(str::trim_start) {
         if let Some(text) = line.strip_prefix("///") {

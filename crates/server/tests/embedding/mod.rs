@@ -101,7 +101,8 @@ async fn an_invalid_source_is_reported_once() {
 
 #[tokio::test]
 async fn sockets_need_certificates_and_all_clients_need_a_login() {
-    let (folder, authority) = (tempfile::tempdir().unwrap(), Authority::new());
+    let folder = tempfile::tempdir().unwrap();
+    let authority = Authority::new();
     let (ca, own) =
         (authority.write(folder.path(), "ca"), authority.sign("own", &["127.0.0.1"]).write(folder.path(), "own"));
     let builder = || {
@@ -202,7 +203,8 @@ fn nothing_is_left_however_a_server_ends() {
 async fn end_in_all_ways(folder: &Path) {
     // RocksDB's threads and their descriptors outlive the stores.
     start(Server::builder().data_dir(folder.join("first"))).await.shutdown().await.unwrap();
-    let (before, settings) = (resources(), process_settings());
+    let before = resources();
+    let settings = process_settings();
     let is_clean = async |step: &str| {
         assert_eq!(resources(), before, "{step}");
         // The kernel lists a thread for a moment after it was joined. The test and `main` have one each.
@@ -215,7 +217,8 @@ async fn end_in_all_ways(folder: &Path) {
 
     let server = start(builder().listen("127.0.0.1:0")).await;
     let relay = start(Server::builder().data_dir(folder.join("relay")).relay(server.client_urls())).await;
-    let (client, address) = (server.client(), server.client_urls()[0].replace("http://", ""));
+    let client = server.client();
+    let address = server.client_urls()[0].replace("http://", "");
     let mut events = relay.client().watch(KeyRange::prefix("k")).await.unwrap().into_events();
     client.put("k", "1").await.unwrap();
     events.next().await.unwrap().unwrap();

@@ -113,7 +113,8 @@ async fn the_answer_of_a_transaction_keeps_its_share_until_it_is_read() {
 #[tokio::test(start_paused = true)]
 async fn unfinished_bodies_do_not_keep_others_from_writing() {
     let server = TestMember::start(&["--max-buffer-bytes=256MiB"]).await;
-    let (spaces, mut pipes) = (vec![b' '; 4 << 20], Vec::new());
+    let spaces = vec![b' '; 4 << 20];
+    let mut pipes = Vec::new();
     for _ in 0..64 {
         let mut pipe = server.pipe();
         let head = b"POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4194305\r\n\r\n";

@@ -32,7 +32,8 @@ fn is_malformed(answer: &str) -> bool {
 #[tokio::test(start_paused = true)]
 async fn answers_are_those_of_etcd() {
     let server = TestMember::start(&[]).await;
-    let (mut answers, mut errors) = (0, 0);
+    let mut answers = 0;
+    let mut errors = 0;
     for case in include_str!("etcd-3.7.txt").split("\n\n").skip(1) {
         let (request, expected) = case.split_once('\n').unwrap();
         let (path, body) = request.strip_prefix("POST ").unwrap().split_once(' ').unwrap();

@@ -171,11 +171,13 @@ async fn a_full_store_is_blamed_on_the_history_that_fills_it() {
         server.kv().delete_range(DeleteRangeRequest { key: "/hog/a".into(), ..Default::default() }).await.unwrap();
     }
     let used = async || server.maintenance().status(StatusRequest {}).await.unwrap().into_inner().db_size as u64;
-    let (full, mut history_bytes) = (used().await, 0);
+    let full = used().await;
+    let mut history_bytes = 0;
     for exact in [false, true] {
         let request = TopRequest { exact, ..Default::default() };
         let top = IntrospectionClient::new(server.channel()).top(request).await.unwrap().into_inner();
-        let (total, hog) = (top.total.unwrap(), &top.rows[0]);
+        let total = top.total.unwrap();
+        let hog = &top.rows[0];
         assert_eq!((&hog.key[..], hog.keys, hog.history_bytes), (&b"/hog/"[..], 0, hog.stored_bytes));
         assert_eq!((top.used_bytes, total.stored_bytes + top.lease_bytes, top.quota_bytes), (full, full, 5_000_000));
         history_bytes = total.history_bytes;

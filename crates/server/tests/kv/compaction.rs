@@ -102,7 +102,8 @@ async fn compaction_steps_respect_the_configured_interval() {
     for _ in 0..101 {
         server.put("k", "v").await;
     }
-    let (begun, all) = (tokio::time::Instant::now(), server.revision());
+    let begun = tokio::time::Instant::now();
+    let all = server.revision();
     server.kv().compact(CompactionRequest { revision: all, physical: false }).await.unwrap();
     while server.member.node.store().compaction_finished().get() < all {
         assert!(begun.elapsed() < HOUR * 100);
@@ -118,7 +119,8 @@ async fn compaction_does_not_pause_where_it_deletes_nothing() {
     for n in 0..100 {
         server.put(&format!("k{n}"), "v").await;
     }
-    let (begun, all) = (tokio::time::Instant::now(), server.revision());
+    let begun = tokio::time::Instant::now();
+    let all = server.revision();
     server.kv().compact(CompactionRequest { revision: all, physical: true }).await.unwrap();
     assert!(begun.elapsed() < HOUR);
 }

@@ -88,7 +88,8 @@ async fn expiring_leases_do_not_block_puts() {
     let granted = Instant::now();
     for chunk in 0..LEASES / 500 {
         let one = |id| {
-            let (mut lease, mut kv) = (server.lease(), server.kv());
+            let mut lease = server.lease();
+            let mut kv = server.kv();
             async move {
                 lease.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.unwrap();
                 kv.put(PutRequest { lease: id, ..put(&format!("k{id}"), "") }).await.unwrap();
@@ -101,7 +102,9 @@ async fn expiring_leases_do_not_block_puts() {
     assert!(granted.elapsed() < Duration::from_secs(1), "a paused clock moved by {:?}", granted.elapsed());
     let mut kv = server.kv();
     sleep_until(granted + Duration::from_secs(60) - MILLISECOND).await;
-    let (mut puts, mut amid, mut worst) = (0, 0, 0);
+    let mut puts = 0;
+    let mut amid = 0;
+    let mut worst = 0;
     while left(&server) > 0 {
         let before = server.revision();
         let at = revision(kv.put(put("other", "v")).await.unwrap().into_inner().header);
@@ -127,7 +130,8 @@ async fn lease_expiry_ignores_the_wall_clock() {
     const DAY_MS: i64 = 24 * 60 * 60 * 1000;
     let ahead = Arc::new(AtomicI64::new(DAY_MS));
     let server = Setup::new(&[]).with_clock_offset(ahead.clone()).start().await;
-    let (begun, id) = (Instant::now(), server.grant(7, 10).await);
+    let begun = Instant::now();
+    let id = server.grant(7, 10).await;
     sleep_until(begun + Duration::from_secs(4)).await;
     ahead.store(3 * DAY_MS, Ordering::Relaxed);
     sleep_until(begun + Duration::from_secs(8)).await;

@@ -32,7 +32,8 @@ fn tar(data_dir: &Path, arguments: &[&str]) {
 /// Writes a data directory with every kind of record in its store, and with entries that only its log has.
 async fn write_fixture(file: &Path) {
     let mut server = start(FLAGS);
-    let (mut kv, channel) = (kv(&server).await, channel(&server).await);
+    let mut kv = kv(&server).await;
+    let channel = channel(&server).await;
     LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id: LEASE, ttl: 1_000_000 }).await.unwrap();
     for request in
         [put("k1", "compacted"), put("k1", "old"), put("k1", "new"), PutRequest { lease: LEASE, ..put("k2", "leased") }]
@@ -72,7 +73,8 @@ async fn check_fixture(file: &Path) {
     fs::create_dir(server.data_dir()).unwrap();
     tar(&server.data_dir(), &["--no-same-owner", "-xzf", file.to_str().unwrap()]);
     server.restart().unwrap();
-    let (mut kv, channel) = (kv(&server).await, channel(&server).await);
+    let mut kv = kv(&server).await;
+    let channel = channel(&server).await;
     kv.range(get("k1")).await.expect_err("authentication is enabled");
     let token = log_in(&server).await;
     let pairs = kv.range(with(&token, prefixed("k"))).await.unwrap().into_inner().kvs;

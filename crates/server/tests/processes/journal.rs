@@ -76,7 +76,8 @@ async fn a_member_waits_for_its_database_and_leaves_nothing_behind() {
 #[tokio::test]
 async fn a_store_moves_from_raft_to_postgresql_and_back() {
     let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
-    let (url, mut raft) = (postgres.url(), start(&[]));
+    let url = postgres.url();
+    let mut raft = start(&[]);
     replace(&raft, None, "raft").await;
     let prepared = save_and_prepare(&raft);
     let on_raft = replace(&raft, Some("raft"), "not in the snapshot").await;

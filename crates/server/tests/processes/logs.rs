@@ -63,7 +63,8 @@ fn rotation_needs_a_log_file() {
 /// 500 failures cause only a few log lines, which contain their number.
 #[tokio::test]
 async fn failed_handshakes_do_not_fill_the_log() {
-    let (mut server, tls_port) = (unstarted(&["--auto-tls"]), free_port());
+    let mut server = unstarted(&["--auto-tls"]);
+    let tls_port = free_port();
     server.flags.push(format!("--listen-client-urls={},https://127.0.0.1:{tls_port}", server.endpoint()));
     server.restart().unwrap();
     for _ in 0..500 {

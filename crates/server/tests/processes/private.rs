@@ -41,8 +41,10 @@ fn careless() -> Server {
 
 #[tokio::test]
 async fn restored_and_new_files_are_private() {
-    let (old, mut server) = (start(&[]), careless());
-    let (backup, data_dir) = (old.path("backup"), server.data_dir());
+    let old = start(&[]);
+    let mut server = careless();
+    let backup = old.path("backup");
+    let data_dir = server.data_dir();
     fs::write(old.path("backup.part"), "of an interrupted attempt").unwrap();
     let [file, directory] = [&backup, &data_dir].map(|path| path.to_str().unwrap());
     for arguments in [&["save", file][..], &["restore", file, "--data-dir", directory]] {
@@ -69,7 +71,9 @@ async fn copied_data_becomes_private_and_open_directories_are_reported() {
     let mut server = careless();
     server.restart().unwrap();
     stop(&mut server).await;
-    let (data_dir, wal, audit) = (server.data_dir(), server.path("wal"), server.path("audit"));
+    let data_dir = server.data_dir();
+    let wal = server.path("wal");
+    let audit = server.path("audit");
     fs::create_dir(data_dir.join("damaged.earlier")).unwrap();
     fs::write(data_dir.join("unrelated"), "").unwrap();
     for path in [&data_dir, &wal, &audit].into_iter().flat_map(|path| tree(path)) {

@@ -36,7 +36,8 @@ fn start_three(flags: &[&str]) -> Processes {
 
 /// Puts a pair, and retries until that succeeds.
 async fn put_until_done(kv: &mut KvClient<Channel>, key: &str, value: impl Into<Vec<u8>>) {
-    let (put, due) = (put(key, value), Instant::now() + TIMEOUT);
+    let put = put(key, value);
+    let due = Instant::now() + TIMEOUT;
     while let Err(error) = kv.put(put.clone()).await {
         assert!(Instant::now() < due, "{error}");
     }
@@ -96,7 +97,8 @@ async fn a_paused_leader_serves_no_stale_reads() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn defragmentation_during_a_store_transfer_loses_nothing() {
     let mut three = start_three(&["--snapshot-count=10", "--snapshot-catchup-entries=10"]);
-    let (mut received, mut rounds) = (0, 0);
+    let mut received = 0;
+    let mut rounds = 0;
     while received < 2 {
         assert!(rounds < 20, "{received} stores received in {rounds} rounds");
         let leader = three.leader(ALL).await.unwrap();
@@ -141,7 +143,8 @@ async fn a_restarted_member_is_ready_after_catching_up() {
     let mut three = start_three(&[]);
     let leader = three.leader(ALL).await.unwrap();
     let away = (leader + 1) % 3;
-    let (mut kv, mut last) = (three.kv(leader), 0);
+    let mut kv = three.kv(leader);
+    let mut last = 0;
     three[away].kill();
     for n in 0..200 {
         let put = kv.put(put(&format!("k{n}"), vec![b'v'; VALUE_BYTES])).await.unwrap();

@@ -17,7 +17,8 @@ async fn the_server_starts_serves_and_stops() {
     server.set_data_dir(server.path("not/yet/there"));
     // The server must not need any environment variables.
     server.wrapper = vec!["env".to_owned(), "-i".to_owned()];
-    let (mut round, mut quick) = (0, false);
+    let mut round = 0;
+    let mut quick = false;
     while round < 2 || !quick {
         assert!(round < STOP_ATTEMPTS, "a stop takes more than {STOP_TIME:?}");
         // Later rounds immediately reuse the port and the flags.
@@ -188,7 +189,8 @@ fn members_of_etcd_are_told_that_they_cannot_be_peers() {
 
 #[tokio::test]
 async fn a_second_process_on_a_data_directory_exits() {
-    let (first, mut second) = (start(&[]), unstarted(&[]));
+    let first = start(&[]);
+    let mut second = unstarted(&[]);
     second.set_data_dir(first.data_dir());
     refusal(&mut second).await;
     assert!(http_get(first.port, "/health").contains("true"));

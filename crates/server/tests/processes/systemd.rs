@@ -19,7 +19,8 @@ pub(super) fn spawn_as_service(server: &mut Server) -> UnixDatagram {
 
 /// Reads notifications until this one arrives.
 pub(super) fn wait_for(socket: &UnixDatagram, state: &str) {
-    let (due, mut seen) = (Instant::now() + TIMEOUT, Vec::new());
+    let due = Instant::now() + TIMEOUT;
+    let mut seen = Vec::new();
     loop {
         // Watchdog pings keep arriving.
         assert!(Instant::now() < due, "no {state} in {seen:?}");

@@ -231,7 +231,8 @@ async fn silent_clients_do_not_delay_others() {
 async fn generated_certificates_are_reused() {
     let mut server = unstarted(&["--auto-tls"]);
     server.https = true;
-    let (port, file) = (server.port, server.data_dir().join("fixtures/client/cert.pem"));
+    let port = server.port;
+    let file = server.data_dir().join("fixtures/client/cert.pem");
     let made = || std::fs::read_to_string(&file).unwrap();
     let mut seen = Vec::new();
     for _ in 0..2 {
@@ -404,7 +405,8 @@ async fn clients_without_a_certificate_do_not_stop_writes() {
 
 #[tokio::test]
 async fn one_port_can_serve_http_and_https() {
-    let (scene, mut server) = (Scene::new(), unstarted(&[]));
+    let scene = Scene::new();
+    let mut server = unstarted(&[]);
     let port = server.port;
     server.flags = [&scene.server[..], &scene.strict[..]].concat();
     server.flags.push(format!("--listen-client-urls=http://{HERE}:{port},https://localhost:{port}"));
@@ -429,7 +431,8 @@ async fn one_port_can_serve_http_and_https() {
 
 #[test]
 fn check_config_finds_problems_and_creates_nothing() {
-    let (folder, authority) = (tempfile::tempdir().unwrap(), Authority::new());
+    let folder = tempfile::tempdir().unwrap();
+    let authority = Authority::new();
     let path = folder.path();
     authority.write(path, "ca");
     let check = |identity: &Identity, flag: &str| {
@@ -440,7 +443,8 @@ fn check_config_finds_problems_and_creates_nothing() {
         let output = output(&["--check-config", cluster, &directories[0], &directories[1], flag]);
         (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
-    let (member, plain) = (authority.sign("stentor-member", &["b"]), "--ui");
+    let member = authority.sign("stentor-member", &["b"]);
+    let plain = "--ui";
     let (status, text) = check(&member, plain);
     assert!(status == Some(0) && text.starts_with("name: b\n") && text.ends_with("is valid.\n"), "{text}");
     let mut mixed = authority.sign("stentor-member", &["b"]);

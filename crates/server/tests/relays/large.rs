@@ -16,7 +16,8 @@ use crate::harness::TestMember;
 async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
     let source = TestMember::start(&[CLUSTER, "--member-id=0xa1"]).await;
     let link = Link::default();
-    let (route, port) = (link.clone(), source.port());
+    let route = link.clone();
+    let port = source.port();
     let connect = move |_| std::future::ready(route.connect(|| port.connect()));
     let client = Client::builder(["source:1"]).connector(connect).build().unwrap();
     for first in (0..60_000).step_by(100) {
@@ -27,7 +28,8 @@ async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
     let member = TestMember::start(&[CLUSTER, "--member-id=0xf1"]).await;
     let view = source.member.node.view();
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
-    let (mut pairs, revision) = (view.range(&all).unwrap().kvs, view.revision().get());
+    let mut pairs = view.range(&all).unwrap().kvs;
+    let revision = view.revision().get();
     drop(view);
     pairs.sort_by_key(|pair| pair.mod_revision);
     let events = pairs.into_iter().map(|pair| Event { kv: Some(pair), ..Event::default() }).collect();

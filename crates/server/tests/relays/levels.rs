@@ -35,16 +35,19 @@ struct Level {
 
 impl Level {
     async fn start(source: &TestMember) -> Level {
-        let (link, source) = (Link::default(), Arc::new(Mutex::new(source.port())));
+        let link = Link::default();
+        let source = Arc::new(Mutex::new(source.port()));
         let (route, port) = (link.clone(), source.clone());
         let connect = move |_| std::future::ready(route.connect(|| port.lock().unwrap().connect()));
         let client = Client::builder(["source:1"]).connector(connect).build().unwrap();
-        let (mut layer, metrics) = (None, stentor_relay::RelayMetrics::default());
+        let mut layer = None;
+        let metrics = stentor_relay::RelayMetrics::default();
         let member = Setup::new(&[CLUSTER]).start_with(|member| {
             let relay = Relay::new(member.node.clone(), Source::new(client), metrics.clone());
             member.with_requests(layer.insert(Requests::new(relay)))
         });
-        let (member, layer) = (member.await, layer.unwrap());
+        let member = member.await;
+        let layer = layer.unwrap();
         let relay = layer.relay().clone();
         let copying = tokio::spawn(relay.clone().run());
         layer.ready().await;

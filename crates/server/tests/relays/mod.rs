@@ -68,8 +68,10 @@ impl Pair {
         flags: &[&str],
         credentials: impl FnOnce(ClientBuilder) -> ClientBuilder,
     ) -> Pair {
-        let (link, is_copying) = (Link::default(), watch::Sender::new(true));
-        let (route, port) = (link.clone(), source.port());
+        let link = Link::default();
+        let is_copying = watch::Sender::new(true);
+        let route = link.clone();
+        let port = source.port();
         let connect = move |_| std::future::ready(route.connect(|| port.connect()));
         let client = credentials(Client::builder(["source:1"]).connector(connect)).build().unwrap();
         let mut layer = None;

@@ -198,7 +198,8 @@ async fn a_change_through_the_relay_applies_to_running_watches_before_it_is_answ
         let root = log_in(pair.source.channel(), "root").await;
         let mut watching = watch_as_alice(&pair.relay).await;
         watching.watch(key("a")).await;
-        let (mut auth, name) = (AuthClient::with_interceptor(pair.relay.channel(), root.clone()), "alice".to_owned());
+        let mut auth = AuthClient::with_interceptor(pair.relay.channel(), root.clone());
+        let name = "alice".to_owned();
         match change {
             0 => revoke(&pair.relay, &root).await,
             1 => drop(auth.user_delete(AuthUserDeleteRequest { name }).await.unwrap()),

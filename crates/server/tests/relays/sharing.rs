@@ -73,7 +73,8 @@ async fn unread_answers_stop_only_their_client() {
     let transaction = TxnRequest { success, ..TxnRequest::default() };
     let slow = call(&pair.relay.channel(), "/etcdserverpb.KV/Txn", framed(&transaction)).await;
     // Each of them takes 2 MiB of a window of 256 MiB.
-    let (attacker, mut unread) = (pair.relay.channel(), Vec::new());
+    let attacker = pair.relay.channel();
+    let mut unread = Vec::new();
     for _ in 0..140 {
         unread.push(call(&attacker, "/etcdserverpb.KV/Txn", framed(&transaction)).await);
     }
@@ -101,7 +102,8 @@ async fn status_of(answer: Body) -> Status {
 #[tokio::test(start_paused = true)]
 async fn unread_snapshots_do_not_delay_the_large_reads_of_others() {
     let pair = with_large_source().await;
-    let (attacker, mut unread) = (pair.relay.channel(), Vec::new());
+    let attacker = pair.relay.channel();
+    let mut unread = Vec::new();
     for _ in 0..24 {
         unread.push(call(&attacker, SNAPSHOT, framed(&SnapshotRequest {})).await);
     }
@@ -194,7 +196,8 @@ async fn a_burst_of_renewals_shares_its_round_trips() {
 async fn a_faulty_call_leaves_the_connections_to_the_source_alone() {
     let pair = Pair::start().await;
     others_are_served(&pair).await;
-    let (attacker, accepted) = (pair.relay.channel(), pair.link.accepted());
+    let attacker = pair.relay.channel();
+    let accepted = pair.link.accepted();
     let renewal = framed(&LeaseKeepAliveRequest { id: 7 });
     // A message that is too large, one that is cut off, and one that is invalid.
     for faulty in [&[0, 0x7f, 0, 0, 0][..], &[0, 0, 0, 0, 9, 8], &[0, 0, 0, 0, 1, 0xff]] {

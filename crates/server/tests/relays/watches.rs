@@ -43,7 +43,9 @@ fn some_watcher(random: &mut SmallRng, newest: i64) -> WatchCreateRequest {
 /// Random writes, watchers and compactions of the copy. Every watcher must receive exactly the events of the source.
 #[tokio::test(start_paused = true)]
 async fn watchers_from_any_revision_receive_the_events_of_the_source() {
-    let (mut replayed, mut local, mut canceled) = (0, 0, 0);
+    let mut replayed = 0;
+    let mut local = 0;
+    let mut canceled = 0;
     for seed in 0..30 {
         let random = &mut SmallRng::seed_from_u64(seed);
         let pair = Pair::start().await;

@@ -54,7 +54,8 @@ async fn a_lost_store_is_rebuilt_from_the_log() {
     server.kv().delete_range(range).await.unwrap();
     server.grant(7, 100).await;
     server.kv().put(PutRequest { lease: 7, ..put("leased", "v") }).await.unwrap();
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Corrupt.into();
     server.maintenance().alarm(AlarmRequest { action, member_id: 3, alarm }).await.unwrap();
     let before = server.member.node.view();
     let hash = hash_of(&server);
@@ -85,7 +86,8 @@ async fn the_log_is_replayed_from_the_stores_position() {
                 server.member.node.store().flush().unwrap();
             }
         }
-        let (revision, hash) = (server.revision(), hash_of(&server));
+        let revision = server.revision();
+        let hash = hash_of(&server);
         server = server.crash().await;
         assert_eq!((server.revision(), hash_of(&server)), (revision, hash), "round {round}");
     }
@@ -192,7 +194,8 @@ impl Received for Several {
 #[tokio::test(start_paused = true)]
 async fn the_received_store_that_matches_the_log_is_used() {
     let server = TestMember::start(&[]).await;
-    let (disks, identity) = (server.disks().clone(), *server.member.node.identity());
+    let disks = server.disks().clone();
+    let identity = *server.member.node.identity();
     let members: Vec<_> = server.member.node.view().members().iter().cloned().collect();
     server.stop().await;
     disks.engine().write_back();
@@ -244,7 +247,8 @@ async fn a_store_without_a_log_gets_one() {
     for n in 0..10 {
         store.execute(Op::Put(put(&format!("{n}"), "v"))).unwrap();
     }
-    let (revision, position) = (store.view().revision(), store.view().applied());
+    let revision = store.view().revision();
+    let position = store.view().applied();
     drop(store);
     disks.engine().write_back();
 

@@ -73,7 +73,8 @@ impl Run {
         for _ in 0..STREAMS {
             streams.push(Watching::open(server.channel()).await);
         }
-        let (writer, random) = (Writer::new(&server), StdRng::seed_from_u64(seed));
+        let writer = Writer::new(&server);
+        let random = StdRng::seed_from_u64(seed);
         Run { server, random, writer, observer, streams, compactions: BTreeSet::new(), reached: Reached::default() }
     }
 
@@ -249,7 +250,8 @@ fn number(name: &str, default: u64) -> u64 {
 /// etcd 15248, too: a watcher that is resumed behind a note gets nothing twice.
 #[tokio::test(start_paused = true)]
 async fn random_runs_keep_every_guarantee() {
-    let (cases, first) = ((number("STENTOR_CASES", 4_000) / 200).max(1), number("STENTOR_SEED", 1));
+    let cases = (number("STENTOR_CASES", 4_000) / 200).max(1);
+    let first = number("STENTOR_SEED", 1);
     let mut all = Reached::default();
     for seed in first..first + cases {
         println!("replay with STENTOR_CASES=200 STENTOR_SEED={seed}");

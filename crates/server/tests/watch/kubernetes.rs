@@ -205,7 +205,8 @@ async fn until_expired(server: &TestMember, written: i64) {
 #[tokio::test(start_paused = true)]
 async fn streams_with_different_metadata_are_separate() {
     let server = TestMember::start(&[NO_TICKS]).await;
-    let (mut with_cache, mut plain) = (cache(&server).await, Watching::open(server.channel()).await);
+    let mut with_cache = cache(&server).await;
+    let mut plain = Watching::open(server.channel()).await;
     assert_eq!((with_cache.watch(pods(0)).await, plain.watch(with_prev_kv(range(PODS, PODS_END))).await), (0, 0));
     let revision = server.put("/registry/pods/a", "v").await;
     with_cache.until_revision(0, revision).await;

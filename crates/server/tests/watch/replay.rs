@@ -29,7 +29,8 @@ async fn replay_includes_deletes_and_recreations() {
     let created: Vec<i64> = seen.events.iter().map(|event| event.kv.as_ref().unwrap().create_revision).collect();
     assert_eq!(created, [2, 0, 5, 0, 8, 0]);
     let before: Vec<_> = seen.events.iter().map(|event| event.prev_kv.as_ref().map(|kv| kv.value.clone())).collect();
-    let (none, value) = (None, |text: &'static str| Some(Bytes::from(text)));
+    let none = None;
+    let value = |text: &'static str| Some(Bytes::from(text));
     assert_eq!(before, [none.clone(), value("0"), none.clone(), value("1"), none, value("2")]);
 }
 

@@ -180,7 +180,8 @@ async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
     });
     let replays = futures::future::join_all(replays);
     let writes = async {
-        let (mut writes, mut amid) = (0, 0);
+        let mut writes = 0;
+        let mut amid = 0;
         while through.get() < STREAMS {
             writer.put("b", "v").await;
             writes += 1;

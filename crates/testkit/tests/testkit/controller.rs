@@ -53,7 +53,8 @@ fn jobs(client: &Client) -> Collection<u32> {
 /// Starts a controller that logs its runs. Returns its task, and the sender that shuts it down.
 fn start(jobs: &Collection<u32>, log: &Log) -> (JoinHandle<stentor_client::Result<()>>, oneshot::Sender<()>) {
     let (stop, stopped) = oneshot::channel();
-    let (controller, log) = (jobs.controller().shutdown(stopped), log.clone());
+    let controller = jobs.controller().shutdown(stopped);
+    let log = log.clone();
     let run = async move {
         let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
             log.add(format!("{} {}", job.pair().key_str().unwrap_or_default(), job.value()));
@@ -104,7 +105,8 @@ async fn a_key_runs_once_at_a_time_and_again_with_the_newest_value() -> Result {
     for key in ["a", "b", "c", "d", "e"] {
         jobs.put(key, &0).await?;
     }
-    let (log, active) = (Log::default(), Mutex::new(BTreeMap::new()));
+    let log = Log::default();
+    let active = Mutex::new(BTreeMap::new());
     let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
         let key = job.pair().key_str().unwrap_or_default().to_owned();
         {
@@ -142,7 +144,8 @@ async fn failures_and_panics_are_retried_and_runs_are_scheduled() -> Result {
     let jobs = jobs(&server.client());
     jobs.put("a", &1).await?;
     jobs.put("b", &1).await?;
-    let (log, begun) = (Log::default(), Instant::now());
+    let log = Log::default();
+    let begun = Instant::now();
     let handler =
         async |job: Arc<stentor_client::Entry<u32>>, context: stentor_client::controller::Context| -> Result<Next> {
             let key = job.pair().key_str().unwrap_or_default();
@@ -212,7 +215,8 @@ async fn shutdown_waits_for_the_current_runs() -> Result {
 
 /// Starts a controller that runs while it leads, and takes an hour for each key.
 fn start_candidate(client: &Client, name: &'static str, log: &Log) -> JoinHandle<stentor_client::Result<()>> {
-    let (jobs, campaign) = (jobs(client), client.election("/leader").campaign(name));
+    let jobs = jobs(client);
+    let campaign = client.election("/leader").campaign(name);
     let log = log.clone();
     tokio::spawn(async move {
         let handler = async |job: Arc<stentor_client::Entry<u32>>,
@@ -307,7 +311,8 @@ async fn resources_of_keys_deleted_during_a_failover_are_removed_at_the_start() 
     jobs.put("a", &1).await?;
     server.put("/jobs/typo", "not a number").await?;
     let resources = Resources::new(["a", "deleted", "typo"].map(str::to_owned).into());
-    let (log, election) = (Log::default(), client.election("/leader"));
+    let log = Log::default();
+    let election = client.election("/leader");
     let names = || resources.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect::<Vec<_>>();
     let controller = jobs.controller().while_leading(&election).on_start(async |jobs, context| -> Result {
         log.add(format!("start {}", context.failures()));
@@ -371,7 +376,8 @@ async fn a_controller_ends_with_the_lease_that_it_was_given() -> Result {
     let client = server.client();
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
-    let (log, lease) = (Log::default(), client.lease(Duration::from_secs(10)).await?);
+    let log = Log::default();
+    let lease = client.lease(Duration::from_secs(10)).await?;
     let campaign = client.election("/leader").campaign("").lease(&lease);
     let handler = async |_, _| -> Result<Next> {
         log.add("run".to_owned());
@@ -394,7 +400,9 @@ async fn a_controller_resigns_although_a_task_keeps_its_context() -> Result {
     let client = server.client();
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
-    let (log, (stop, stopped), kept) = (Log::default(), oneshot::channel::<()>(), Mutex::new(Vec::new()));
+    let log = Log::default();
+    let (stop, stopped) = oneshot::channel::<()>();
+    let kept = Mutex::new(Vec::new());
     let controller = jobs.controller().while_leading(&client.election("/leader")).shutdown(stopped);
     let handler = async |_, context| -> Result<Next> {
         kept.lock().unwrap_or_else(PoisonError::into_inner).push(context);
@@ -416,7 +424,8 @@ async fn a_controller_resigns_although_a_task_keeps_its_context() -> Result {
 async fn a_failing_start_ends_with_the_controller() -> Result {
     let server = TestServer::start().await?;
     let client = server.client();
-    let (log, (stop, stopped)) = (Log::default(), oneshot::channel::<()>());
+    let log = Log::default();
+    let (stop, stopped) = oneshot::channel::<()>();
     let controller = |client: &Client| {
         jobs(client).controller().on_start(async |_, context| -> Result {
             log.add(context.failures().to_string());
@@ -444,7 +453,8 @@ async fn all_keys_run_again_when_the_configuration_changes() -> Result {
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
     jobs.put("b", &2).await?;
-    let (log, factor) = (Log::default(), client.json::<u32>("/config/").latest("factor").await?);
+    let log = Log::default();
+    let factor = client.json::<u32>("/config/").latest("factor").await?;
     let handler = async |job: Arc<stentor_client::Entry<u32>>, _| -> Result<Next> {
         let factor = factor.borrow().as_ref().map_or(1, |factor| *factor.value());
         log.add((job.value() * factor).to_string());
@@ -469,7 +479,8 @@ async fn shutdown_during_an_outage_takes_one_call_timeout() -> Result {
     let client = server.client();
     let jobs = jobs(&client);
     jobs.put("a", &1).await?;
-    let (log, (stop, stopped)) = (Log::default(), oneshot::channel::<()>());
+    let log = Log::default();
+    let (stop, stopped) = oneshot::channel::<()>();
     let controller = jobs.controller().while_leading(&client.election("/leader")).shutdown(stopped);
     let handler = async |_, _| -> Result<Next> {
         log.add("run".to_owned());
@@ -492,7 +503,8 @@ async fn shutdown_during_an_outage_takes_one_call_timeout() -> Result {
 #[tokio::test(start_paused = true)]
 async fn controllers_start_although_nothing_else_changes() -> Result {
     let server = TestServer::start().await?;
-    let (client, log) = (server.client(), Log::default());
+    let client = server.client();
+    let log = Log::default();
     for name in ["one", "two", "three", "four"] {
         client.json::<u32>(format!("/{name}/")).put("a", &1).await?;
     }

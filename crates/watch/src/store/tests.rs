@@ -31,7 +31,8 @@ fn keys_are_read_now_and_earlier() {
 
     store.txn().then_all((0..1000).map(|n| put(format!("b/{n}"), ""))).commit().unwrap();
     let range = || KeyRange::prefix("b/");
-    let (listed, scan) = (store.list(range()).unwrap(), store.scan(range()));
+    let listed = store.list(range()).unwrap();
+    let scan = store.scan(range());
     assert_eq!((store.count(range()).unwrap(), store.delete_range(range()).unwrap().count), (1000, 1000));
     assert_eq!(scan.collect::<Result<Vec<_>>>().unwrap(), listed.into_pairs());
 
@@ -134,7 +135,8 @@ fn watches_that_are_cancelled_while_they_read_history_lose_nothing() {
     let store = open();
     let mut watch = store.watch(KeyRange::all()).from(Revision::ZERO).prev_kv().until_now();
     store.put("too late", "").unwrap();
-    let (mut seen, begun) = (Vec::new(), Instant::now());
+    let mut seen = Vec::new();
+    let begun = Instant::now();
     loop {
         // Each future is polled once and dropped.
         match pin!(watch.next()).poll(&mut Context::from_waker(Waker::noop())) {
@@ -186,7 +188,8 @@ fn compaction_ends_older_watches_and_reclaims_space() {
 #[test]
 fn closing_ends_watches_and_threads() {
     let store = store();
-    let (core, mut watch) = (std::sync::Arc::downgrade(&store.0.store), store.watch(KeyRange::all()));
+    let core = std::sync::Arc::downgrade(&store.0.store);
+    let mut watch = store.watch(KeyRange::all());
     let _unpolled = store.watch(KeyRange::all());
     let waiting = thread::spawn(move || (next(&mut watch), watch));
     drop(store);

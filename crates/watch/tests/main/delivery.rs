@@ -171,7 +171,8 @@ fn unsynced_watchers_get_equal_shares_of_bytes() {
     }
     run.create(client, from(1, key("small")));
     run.create(client, from(1, key("large")));
-    let (mut bytes, mut other_at_end) = ([0, 0], None);
+    let mut bytes = [0, 0];
+    let mut other_at_end = None;
     while let Some(response) = run.response(client) {
         let values = response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.value.len());
         bytes[response.watch_id as usize] += values.sum::<usize>();

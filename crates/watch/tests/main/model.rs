@@ -15,7 +15,8 @@ pub(crate) enum Write {
 
 /// Adds the changes of one transaction to the log.
 pub(crate) fn apply(log: &mut Log, writes: &[Write]) {
-    let (revision, mut pairs) = (log.revision + 1, log.pairs().clone());
+    let revision = log.revision + 1;
+    let mut pairs = log.pairs().clone();
     let mut changes = Vec::new();
     for write in writes {
         match write {

@@ -18,7 +18,8 @@ const ENDS: [&str; 6] = ["", "", "\0", "a0", "b0", "d"];
 
 #[test]
 fn random_runs_keep_every_guarantee() {
-    let (cases, first) = (settings::count("STENTOR_CASES", CASES), settings::seed(1));
+    let cases = settings::count("STENTOR_CASES", CASES);
+    let first = settings::seed(1);
     let mut all = Reached::default();
     for seed in first..first + cases {
         let _replay = Replay(seed);

@@ -202,7 +202,8 @@ impl Run {
     }
 
     fn receive(&mut self, client: usize, response: &WatchResponse) {
-        let (ledger, reached) = (&mut self.clients[client].ledger, &mut self.reached);
+        let ledger = &mut self.clients[client].ledger;
+        let reached = &mut self.reached;
         ledger.took(response).unwrap();
         assert!(header_of(response) <= self.log.revision, "{response:?} is ahead of the store");
         match response {

@@ -103,7 +103,8 @@ fn renewed_certificates_keep_their_names_and_never_outlive_the_ca() {
 fn a_ca_of_another_tool_signs_but_is_not_renewed() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
-    let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::default();
     let name = rcgen::DnValue::PrintableString("etcd-ca".try_into().unwrap());
     params.distinguished_name.push(rcgen::DnType::CommonName, name);
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

@@ -31,7 +31,8 @@ fn sound() -> Cluster {
         ..Server::unreachable(name, String::new())
     };
     let member = Member { peer_ur_ls: vec!["URL".into()], ..Member::default() };
-    let (servers, members) = (["a", "b", "c"].map(server).into(), Some(vec![member; 3]));
+    let servers = ["a", "b", "c"].map(server).into();
+    let members = Some(vec![member; 3]);
     Cluster { servers, members, now_unix_ms: NOW, ..Cluster::default() }
 }
 

@@ -15,7 +15,9 @@ fn response() -> WatchersResponse {
         watchers: 1,
         ..Stream::default()
     };
-    let (synced, unsynced, blocked) = (WatcherState::Synced, WatcherState::Unsynced, WatcherState::Blocked);
+    let synced = WatcherState::Synced;
+    let unsynced = WatcherState::Unsynced;
+    let blocked = WatcherState::Blocked;
     WatchersResponse {
         header: Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 1000, raft_term: 2 }),
         now_unix_ms: 1_700_000_090_000,

@@ -94,7 +94,8 @@ impl World {
 
     /// Lets time pass while only these members run, and returns the number of their exchanges.
     fn run(&mut self, members: &[usize], time: Duration) -> usize {
-        let (until, mut exchanges) = (self.now + time, 0);
+        let until = self.now + time;
+        let mut exchanges = 0;
         while self.now < until {
             for &member in members {
                 while self.members[member].fault.is_none() && self.members[member].protocol.due_at(false) <= self.now {
@@ -158,7 +159,8 @@ fn a_batch_with_an_unknown_outcome_is_applied_exactly_once() {
 #[test]
 fn a_batch_is_not_repeated_if_the_next_exchange_has_overlooked_it() {
     let mut world = World::new(1);
-    let (late, next) = (world.fail_write(0, "a"), world.begin(0));
+    let late = world.fail_write(0, "a");
+    let next = world.begin(0);
     let stale = world.tables.clone().exchange(1, next.clone()).unwrap();
     world.tables.exchange(1, late).unwrap();
     world.tables.exchange(1, next).unwrap();
@@ -233,7 +235,8 @@ fn a_long_wait_for_vouchers_ends_the_term() {
 
 #[test]
 fn a_database_that_refuses_only_appends_is_not_hammered_and_ends_the_term() {
-    let (mut world, mut appends) = (World::new(1), 0);
+    let mut world = World::new(1);
+    let mut appends = 0;
     world.protocol(0).propose("a".into());
     for _ in 0..400 {
         world.now += STEP;

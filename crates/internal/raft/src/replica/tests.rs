@@ -75,7 +75,10 @@ impl Member {
     fn of(log: Log, disk: FaultyDisk, options: Options) -> Member {
         let id = options.id;
         let replica = Replica::new(log, options, Box::new(move || id)).unwrap();
-        let (committed, sent, installed, answers) = (VecDeque::new(), Vec::new(), Vec::new(), Vec::new());
+        let committed = VecDeque::new();
+        let sent = Vec::new();
+        let installed = Vec::new();
+        let answers = Vec::new();
         Member { replica, disk, committed, sent, installed, answers, too_early: None }
     }
 
@@ -416,7 +419,8 @@ fn membership_changes_included_in_a_snapshot_are_ignored() {
     get(&mut members, 1).replica.propose_change(Bytes::new(), Change::Remove(4), Bytes::new()).unwrap();
     deliver_all(&mut members);
     let first = get(&mut members, 1);
-    let (last, term) = (first.replica.log().last(), first.replica.status().term);
+    let last = first.replica.log().last();
+    let term = first.replica.status().term;
     let mut message = raft::eraftpb::Message::default();
     message.set_msg_type(raft::eraftpb::MessageType::MsgSnapshot);
     (message.from, message.to, message.term) = (1, 3, term);

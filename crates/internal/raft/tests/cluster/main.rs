@@ -47,7 +47,8 @@ impl Drop for Replay {
 
 #[test]
 fn clusters_keep_their_invariants() {
-    let (seeds, first) = (settings::count("STENTOR_CLUSTER_SEEDS", 100), settings::seed(1));
+    let seeds = settings::count("STENTOR_CLUSTER_SEEDS", 100);
+    let first = settings::seed(1);
     let mut all = Reached::default();
     let mut longest = 0;
     for seed in first..first + seeds {
@@ -69,7 +70,8 @@ fn with_losses(seed: u64, uses_floors: bool) -> World {
 
 #[test]
 fn members_that_lose_their_disks_rejoin_safely() {
-    let (seeds, first) = (settings::count("STENTOR_CLUSTER_SEEDS", settings::quick_or_ci(25, 100)), settings::seed(1));
+    let seeds = settings::count("STENTOR_CLUSTER_SEEDS", settings::quick_or_ci(25, 100));
+    let first = settings::seed(1);
     let mut rejoined = 0;
     for seed in first..first + seeds {
         let _replay = Replay(seed);

@@ -31,7 +31,9 @@ impl Applier {
 
 /// Creates two members that have applied the same two entries.
 fn two_equal_members() -> (Checker, Applier, Applier) {
-    let (mut check, mut one, mut other) = (Checker::new(START), Applier::new(1), Applier::new(2));
+    let mut check = Checker::new(START);
+    let mut one = Applier::new(1);
+    let mut other = Applier::new(2);
     for applier in [&mut one, &mut other] {
         applier.apply(&mut check, &entry(2, 2, 7, "a")).unwrap();
         applier.apply(&mut check, &entry(2, 3, 8, "b")).unwrap();

@@ -309,7 +309,9 @@ impl World {
             message.set_snapshot(copy.applied, &copy.membership);
             store = Some(copy);
         }
-        let (sender_incarnation, to, is_snapshot) = (member.incarnation, message.to(), store.is_some());
+        let sender_incarnation = member.incarnation;
+        let to = message.to();
+        let is_snapshot = store.is_some();
         let envelope = Envelope { message, store, sender_incarnation };
         self.reached.count_if("snapshot sent", is_snapshot);
         match self.network.send(self.now, envelope, &mut self.random) {
@@ -334,7 +336,8 @@ impl World {
     }
 
     fn deliver(&mut self, envelope: Envelope) -> Result<(), Violation> {
-        let (from, to) = (envelope.message.from(), envelope.message.to());
+        let from = envelope.message.from();
+        let to = envelope.message.to();
         if let Some(paused) = self.members.get(&to).map(|member| member.paused_until).filter(|until| *until > self.now)
         {
             self.network.put(paused, envelope, &mut self.random);
@@ -361,7 +364,8 @@ impl World {
         if is_snapshot && self.has_faults {
             self.inject_install_fault(to);
         }
-        let (now, is_misled) = (self.now, self.attacks.accepted > 0);
+        let now = self.now;
+        let is_misled = self.attacks.accepted > 0;
         let lacks_floors = self.losses.as_ref().is_some_and(|losses| !losses.uses_floors);
         let member = self.member(to);
         member.received.extend(envelope.store);
@@ -450,7 +454,8 @@ impl World {
         let World { members, check, reached, .. } = self;
         let Some(member) = members.get_mut(&id) else { return Ok(()) };
         let Some(replica) = &member.replica else { return Ok(()) };
-        let (log, checked_terms) = (replica.log(), &mut member.checked_terms);
+        let log = replica.log();
+        let checked_terms = &mut member.checked_terms;
         if log.hard_state().term.max(log.last().term) != replica.status().term {
             return Err(format!("{id} is in {:?}, but its log has {:?}", replica.status(), log.hard_state()));
         }
@@ -461,7 +466,8 @@ impl World {
                 member.store.membership
             ));
         }
-        let (start, last) = (log.start().index, log.last().index);
+        let start = log.start().index;
+        let last = log.last().index;
         member.kept = log.hard_state();
         member.is_below_floor = log.last() < member.floor;
         let mut same = last;
@@ -496,7 +502,8 @@ impl World {
         let Some(member) = self.members.get(&id) else { return Ok(()) };
         let leads = member.replica.as_ref().is_some_and(|replica| replica.status().role == Role::Leader);
         let name = if leads { "read answered by a leader" } else { "read answered by a follower" };
-        let (applied, incarnation) = (member.store.applied.index, member.incarnation);
+        let applied = member.store.applied.index;
+        let incarnation = member.incarnation;
         let answered = self.reads.answer(id, incarnation, applied, &mut self.check)?;
         self.reached.add_many(name, answered);
         Ok(())
@@ -624,7 +631,8 @@ impl World {
 
     /// Starts a read.
     pub(crate) fn read(&mut self, id: u64) -> Result<(), Violation> {
-        let (min_index, now) = (self.check.min_index(), self.now);
+        let min_index = self.check.min_index();
+        let now = self.now;
         let member = self.members.get_mut(&id).expect("a member");
         let Some(replica) = &mut member.replica else { return Ok(()) };
         let round = self.reads.begin(id, member.incarnation, min_index, now);

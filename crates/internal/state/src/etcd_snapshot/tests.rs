@@ -282,7 +282,8 @@ fn foreign_databases_and_newer_versions_are_refused() {
 fn damaged_databases_never_cause_a_panic() {
     let store = new_store();
     add_users(&store);
-    let (mut rng, mut reached) = (StdRng::seed_from_u64(1), Reached::default());
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut reached = Reached::default();
     (0..100).for_each(|_| change(&store, &mut rng, &mut reached));
     let database = export_to_vec(&save(&store));
     let read = |database: Vec<u8>| -> Result<(), ImportError> {
@@ -293,7 +294,8 @@ fn damaged_databases_never_cause_a_panic() {
         store.view().hash_history(0).unwrap();
         Ok(())
     };
-    let (mut accepted, mut refused) = (0, 0);
+    let mut accepted = 0;
+    let mut refused = 0;
     let step = quick_or_ci(7, 1);
     for at in (0..database.len()).filter(|at| at % 4096 < 300 || at % 64 == 0).step_by(step) {
         let mut damaged = database.clone();

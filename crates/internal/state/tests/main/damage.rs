@@ -59,7 +59,8 @@ fn mutate(rng: &mut StdRng, bytes: &mut Vec<u8>) {
 #[test]
 fn arbitrary_data_never_panics() {
     let cases = settings::count::<u64>("STENTOR_CASES", 300);
-    let (mut refused, mut opened) = (0, 0);
+    let mut refused = 0;
+    let mut opened = 0;
     let entries = entries();
     for seed in (settings::seed(1)..).take(cases as usize) {
         let mut rng = StdRng::seed_from_u64(seed);

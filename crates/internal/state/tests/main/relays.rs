@@ -97,7 +97,11 @@ fn copy(relay: &Store, events: Vec<Event>, revision: i64, compacted: i64) {
 
 #[test]
 fn a_relay_equals_its_source() {
-    let (mut deletes, mut leased, mut repeated, mut restarts, mut compactions) = (0, 0, 0, 0, 0);
+    let mut deletes = 0;
+    let mut leased = 0;
+    let mut repeated = 0;
+    let mut restarts = 0;
+    let mut compactions = 0;
     for seed in 0..60 {
         let random = &mut StdRng::seed_from_u64(seed);
         let source = open(&Disk::new());

@@ -85,7 +85,8 @@ impl Model {
     fn write(&mut self, engine: &dyn Engine) {
         let mut batch = Batch::default();
         for _ in 0..self.random.below(6) {
-            let (family, key) = (self.family(), Bytes::copy_from_slice(&self.key()));
+            let family = self.family();
+            let key = Bytes::copy_from_slice(&self.key());
             if self.random.below(10) < 7 {
                 let value = self.value();
                 batch.put(family, &key, &value);
@@ -162,7 +163,8 @@ impl Model {
                 "view"
             }
             84..90 => {
-                let (family, key) = (self.family(), self.key());
+                let family = self.family();
+                let key = self.key();
                 let found = engine.get_persisted(family, &key).unwrap();
                 if storage.persists_when_asked() {
                     self.durable = self.now.clone();
@@ -181,7 +183,8 @@ impl Model {
                 "flush"
             }
             95..97 => {
-                let (family, to) = (self.family(), self.bound());
+                let family = self.family();
+                let to = self.bound();
                 engine.flush().unwrap();
                 engine.reclaim(family, Some(&to)).unwrap();
                 self.durable = self.now.clone();

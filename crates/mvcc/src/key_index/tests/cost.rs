@@ -64,7 +64,8 @@ fn searches_for_changes_visit_only_changed_subtrees() {
 fn pages_skip_deleted_subtrees() {
     let mut index = filled();
     let before = KEYS + 1;
-    let (dead_from, dead_to) = (1_000, KEYS - 1_000);
+    let dead_from = 1_000;
+    let dead_to = KEYS - 1_000;
     for n in dead_from..dead_to {
         index.delete(&key(n), id(before + n, 0)).unwrap();
     }
@@ -114,7 +115,8 @@ fn pages_at_old_revisions_skip_later_keys() {
 #[test]
 fn keys_cost_at_most_250_bytes() {
     let at_random = filled();
-    let (mut in_order, mut builder) = (KeyIndex::new(), Builder::new());
+    let mut in_order = KeyIndex::new();
+    let mut builder = Builder::new();
     for n in 0..KEYS {
         in_order.put(&key(n), id(n + 2, 0));
     }
@@ -125,7 +127,8 @@ fn keys_cost_at_most_250_bytes() {
     for (what, index, most) in
         [("at random", at_random, 120), ("in order", in_order, 120), ("built", builder.finish(), 100)]
     {
-        let (tree, all) = (index.root.memory_bytes() as i64 / KEYS, index.memory_bytes() as i64 / KEYS);
+        let tree = index.root.memory_bytes() as i64 / KEYS;
+        let all = index.memory_bytes() as i64 / KEYS;
         assert!(tree <= most, "{tree} bytes a key, {what}");
         // The log has its highest share here, since it contains almost all keys.
         assert!(all <= 200, "{all} bytes a key with the log, {what}");

@@ -29,7 +29,8 @@ fn views_are_unaffected_by_writes() {
             if revision % 3 == 0 {
                 index.delete(format!("key{}", revision % 89).as_bytes(), id(revision, 1));
             }
-            let (view, live) = (index.view(), index.live_keys());
+            let view = index.view();
+            let live = index.live_keys();
             scope.spawn(move || {
                 let all = KeyInterval::all();
                 assert_eq!(view.range(&all, rev(revision)).count() as u64, live);

@@ -20,7 +20,8 @@ const DEFAULT_CASES: u64 = 200;
 
 #[test]
 fn key_index_agrees_with_the_model() {
-    let (cases, first) = (settings::count("STENTOR_CASES", DEFAULT_CASES), settings::seed(0));
+    let cases = settings::count("STENTOR_CASES", DEFAULT_CASES);
+    let first = settings::seed(0);
     let mut seen = Seen::default();
     for seed in first..first + cases {
         let mut case = Case::new(seed);
@@ -98,7 +99,8 @@ impl Case {
         let deletes = rng.random_range(0.1..0.6);
         // Small limits reach far more situations, but the defaults must work as well.
         let limits = if seed % 8 == 7 { (Shape::DEFAULT, LogLimits::DEFAULT) } else { SMALL };
-        let (index, model) = (Builder::with_limits(limits.0, limits.1).finish(), Model::default());
+        let index = Builder::with_limits(limits.0, limits.1).finish();
+        let model = Model::default();
         Case { rng, seed, index, model, revision: 1, compacted: 0, kept: vec![], pool, limits, deletes }
     }
 
@@ -198,13 +200,16 @@ impl Case {
     }
 
     fn keep(&mut self) {
-        let (view, model) = (self.index.view(), self.model.clone());
+        let view = self.index.view();
+        let model = self.model.clone();
         self.kept.push(Kept { view, model, revision: self.revision, compacted: self.compacted });
     }
 
     /// Rolls back to an earlier copy, as after a failed batch.
     fn take_back(&mut self, seen: &mut Seen) {
-        let (saved, model, revision) = (self.index.clone(), self.model.clone(), self.revision);
+        let saved = self.index.clone();
+        let model = self.model.clone();
+        let revision = self.revision;
         for _ in 0..self.rng.random_range(1..20) {
             self.transaction(seen);
         }

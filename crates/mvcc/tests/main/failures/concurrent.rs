@@ -25,7 +25,8 @@ fn concurrent_writers_get_correct_results() {
                         // Count the acknowledged writes.
                         (1..=20)
                             .take_while(|n| {
-                                let (key, value) = (key.clone().into(), n.to_string().into());
+                                let key = key.clone().into();
+                                let value = n.to_string().into();
                                 store.put(PutRequest { key, value, ..PutRequest::default() }).is_ok()
                             })
                             .count() as i64

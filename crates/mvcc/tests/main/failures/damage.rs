@@ -132,7 +132,8 @@ fn only_the_current_engine_reports_damage() {
     let (old, new) = (Disk::new(), Disk::new());
     drop(filled(&new));
     let store = filled(&old);
-    let (count, before) = (reports(&store), store.view());
+    let count = reports(&store);
+    let before = store.view();
     store.replace(Arc::new(MemoryEngine::open(&new).unwrap())).unwrap();
     [old, new].iter().for_each(|disk| disk.damage(Family::History, &id(4)));
     assert!(before.range(&everything()).is_err() && count() == 0);
@@ -142,7 +143,8 @@ fn only_the_current_engine_reports_damage() {
 #[test]
 fn a_compacted_change_is_not_damage() {
     let store = filled(&Disk::new());
-    let (count, view) = (reports(&store), store.view());
+    let count = reports(&store);
+    let view = store.view();
     store.compact(view.revision()).unwrap();
     drop(view);
     // The index of this view still has the changes that are deleted next.
@@ -155,7 +157,8 @@ fn a_compacted_change_is_not_damage() {
 fn a_scrub_reads_every_entry_in_bounded_steps() {
     let disk = Disk::new();
     let store = filled(&disk);
-    let (mut scrub, mut steps) = (Scrub::default(), 0);
+    let mut scrub = Scrub::default();
+    let mut steps = 0;
     while scrub.step(&*store.engine(), 0).unwrap() {
         steps += 1;
         // The pass ends although writes continue.

@@ -40,13 +40,16 @@ fn make(prefix: &str) -> Made {
     let store = open(directory.path()).unwrap();
     let round = |round: u32| {
         for n in 0..10 {
-            let (key, value) = (format!("{prefix}{round}{n}").into(), prefix.repeat(20).into());
+            let key = format!("{prefix}{round}{n}").into();
+            let value = prefix.repeat(20).into();
             store.put(PutRequest { key, value, ..PutRequest::default() }).unwrap();
         }
         store.checkpoint_index().unwrap();
         files(directory.path())
     };
-    let (older, killed, content) = (round(0), round(1), content(&store));
+    let older = round(0);
+    let killed = round(1);
+    let content = content(&store);
     drop(store);
     Made { older, killed, stopped: files(directory.path()), content }
 }

@@ -162,8 +162,10 @@ fn leaves_no_trace(panics: bool) {
     loop {
         let engine = Faulty::new(panics);
         let store = filled(&engine);
-        let (before, leases) = (content(&store), store.published().extension.clone());
-        let (revision, hash) = (store.view().revision(), store.view().hash_history(0).unwrap());
+        let before = content(&store);
+        let leases = store.published().extension.clone();
+        let revision = store.view().revision();
+        let hash = store.view().hash_history(0).unwrap();
 
         engine.left.store(failed, Ordering::SeqCst);
         match catch_unwind(AssertUnwindSafe(|| apply(&store, group()))) {

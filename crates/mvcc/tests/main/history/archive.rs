@@ -185,7 +185,8 @@ fn a_received_store_with_a_gap_restarts_the_archive() {
     let compacted = leader.put("k", "b");
     leader.compact();
     let engine = MemoryEngine::open(&Disk::new()).unwrap();
-    let (mut snapshot, mut bytes) = (leader.store.snapshot("").unwrap(), Vec::new());
+    let mut snapshot = leader.store.snapshot("").unwrap();
+    let mut bytes = Vec::new();
     while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
         bytes.extend(chunk);
     }

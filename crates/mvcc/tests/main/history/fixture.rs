@@ -119,7 +119,8 @@ pub(crate) fn revision(number: i64) -> Revision {
 
 /// Returns the items of all pages.
 pub(crate) fn all<T, P>(first: P, page: impl Fn(P) -> Result<Page<T, P>, Error>) -> Result<Vec<T>, Error> {
-    let (mut items, mut next) = (Vec::new(), Some(first));
+    let mut items = Vec::new();
+    let mut next = Some(first);
     while let Some(start) = next {
         let page = page(start)?;
         items.extend(page.items);

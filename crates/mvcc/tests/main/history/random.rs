@@ -47,7 +47,8 @@ impl Model {
     }
 
     fn diff(&self, range: &KeyInterval, from: Revision, to: Revision) -> Vec<Difference> {
-        let (earlier, later) = (from.min(to), from.max(to));
+        let earlier = from.min(to);
+        let later = from.max(to);
         let deletion = |key: &Bytes| {
             let last = self.0.iter().rfind(|change| change.key() == key && change.id.revision <= later);
             last.filter(|change| change.is_delete() && change.id.revision > earlier).cloned()
@@ -103,7 +104,8 @@ fn check(
     random: &mut StdRng,
     reached: &mut Reached,
 ) -> Result<Revision, Error> {
-    let (oldest, newest) = (timeline.oldest()?.revision, timeline.newest());
+    let oldest = timeline.oldest()?.revision;
+    let newest = timeline.newest();
     let [at, other] = [(); 2].map(|()| revision(random.random_range(oldest.get()..=newest.get())));
     let (key, prefix) = (*KEYS.choose(random).unwrap(), *PREFIXES.choose(random).unwrap());
     let range = match random.random_range(0..4) {
@@ -111,7 +113,8 @@ fn check(
         1 => KeyInterval::interval(key, *KEYS[1..].choose(random).unwrap()),
         _ => KeyInterval::prefix(prefix),
     };
-    let (first, limit) = (range.start().clone(), random.random_range(1..6));
+    let first = range.start().clone();
+    let limit = random.random_range(1..6);
 
     let pairs = all(first.clone(), |start| timeline.range(&rest(&range, start), at, limit))?;
     assert_eq!(pairs, model.at(&range, at).into_values().collect::<Vec<_>>(), "{range:?} at {at}");
@@ -164,7 +167,8 @@ fn run(seed: u64, reached: &mut Reached) {
         1 => Retention { quota_bytes: random.random_range(1..3_000), ..UNLIMITED },
         _ => Retention { age: Duration::from_millis(random.random_range(100..1_000)), ..UNLIMITED },
     };
-    let (mut fixture, mut model) = (Fixture::new(retention), Model::default());
+    let mut fixture = Fixture::new(retention);
+    let mut model = Model::default();
     for _ in 0..400 {
         let before = fixture.store.view().revision();
         let compacted = fixture.store.view().compacted().unwrap_or_default();

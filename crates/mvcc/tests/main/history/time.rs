@@ -110,7 +110,8 @@ fn times_of_skipped_revisions_are_unreliable() {
 
 #[test]
 fn skipped_revisions_are_refused() {
-    let (fixture, all) = (with_skipped_revisions(), KeyInterval::all());
+    let fixture = with_skipped_revisions();
+    let all = KeyInterval::all();
     let is_refused = |result: Result<(), Error>| match result {
         Err(Error::Skipped { .. }) => true,
         other => other.map(|()| false).unwrap(),

@@ -46,7 +46,8 @@ pub(crate) fn range(state: &State, request: &RangeRequest) -> Found {
     if r.count_only {
         return Found { kvs: Vec::new(), more: false, count };
     }
-    let (order, target) = (r.sort_order(), r.sort_target());
+    let order = r.sort_order();
+    let target = r.sort_target();
     let bounds = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
     let limit = if r.limit > 0 { r.limit as usize } else { usize::MAX };
     // Without order and filters, the limit applies before sorting.

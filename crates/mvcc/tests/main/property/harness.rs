@@ -138,7 +138,8 @@ impl<P: TestStorage> Harness<P> {
             Step::ReadTxn(request) => self.read_txn(request),
             Step::Hash(choice) => self.hash(*choice),
             Step::Hold => {
-                let (published, model) = (self.store().published(), self.model.clone());
+                let published = self.store().published();
+                let model = self.model.clone();
                 self.held.push_back(Held { published, model, epoch: self.epoch, replaced: false });
                 Ok(())
             }
@@ -439,7 +440,8 @@ impl<P: TestStorage> Harness<P> {
             ensure!(outcomes == expected, "in groups of {group} the answers were {outcomes:#?}, not {expected:#?}");
             twin.finish_compactions().map_err(|e| e.to_string())?;
         }
-        let (view, twin) = (self.store().view(), twin.published());
+        let view = self.store().view();
+        let twin = twin.published();
         for at in self.model.compacted.max(1)..=self.model.revision() {
             let (ours, theirs) = (refusal(view.hash_history(at))?, refusal(twin.view.hash_history(at))?);
             ensure!(ours == theirs, "a store with groups of {group} has the hash {theirs:?} at {at}, not {ours:?}");

@@ -9,7 +9,8 @@ use crate::model::Model;
 
 /// Returns the revision for a choice: a recent one, one near the compacted revision, or any.
 pub(crate) fn revision(choice: i64, model: &Model) -> i64 {
-    let (current, compacted) = (model.revision(), model.compacted);
+    let current = model.revision();
+    let compacted = model.compacted;
     match choice {
         0 => 0,
         1 => -1,

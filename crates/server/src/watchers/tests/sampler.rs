@@ -85,7 +85,8 @@ struct Watched {
 
 impl Watched {
     fn start() -> Watched {
-        let (streams, lines) = (Arc::<Changing>::default(), Lines::default());
+        let streams = Arc::<Changing>::default();
+        let lines = Lines::default();
         let log = tracing::subscriber::set_default(tracing_subscriber::registry().with(lines.clone()));
         let metrics = Metrics::new(MetricsLevel::Basic);
         let environment = Environment {
@@ -160,7 +161,8 @@ async fn thousands_of_slow_watchers_cause_few_log_lines() {
 #[tokio::test(start_paused = true)]
 async fn watcher_metrics_exist_under_both_names() {
     let watched = Watched::start();
-    let (unsynced, victim) = (WatcherState::Unsynced, WatcherState::Victim);
+    let unsynced = WatcherState::Unsynced;
+    let victim = WatcherState::Victim;
     let behind = vec![watcher(1, "k", unsynced, (900, 300)), watcher(2, "k", victim, (1, 4)), synced(3, "k")];
     watched.streams.set([(1, behind), stalled(2, 0..5, 0), (3, vec![])]);
     watched.sample().await;

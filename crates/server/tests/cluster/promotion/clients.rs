@@ -32,7 +32,10 @@ async fn each_write_is_applied_once_and_watches_continue() {
     let mut watching = Watching::open(cluster.channel(2)).await;
     let id = watching.watch(everything()).await;
     let write = async |writer: usize| {
-        let (member, name, mut revisions, mut later) = (writer % 3 + 1, format!("/{writer}"), Vec::new(), 0);
+        let member = writer % 3 + 1;
+        let name = format!("/{writer}");
+        let mut revisions = Vec::new();
+        let mut later = 0;
         while later < 3 {
             let value = revisions.len().to_string();
             revisions.push(cluster.put(member, &name, &value).await.unwrap());
@@ -45,7 +48,8 @@ async fn each_write_is_applied_once_and_watches_continue() {
     let (written, promoted) = tokio::join!(join_all((0..6).map(write)), standby.promote(via, PROMOTE));
     let mut written = written.concat();
     written.sort_unstable();
-    let (last, promoted) = (*written.last().unwrap(), promoted.unwrap());
+    let last = *written.last().unwrap();
+    let promoted = promoted.unwrap();
     assert!(1 < promoted.revision && promoted.revision < last && promoted.revision == source.revision());
     assert_eq!(written, Vec::from_iter(2..=last));
     watching.until_revision(id, last).await;
@@ -109,7 +113,8 @@ async fn candidates_and_observers_keep_waiting() {
     let mut election = ElectionClient::new(standby.cluster.channel(1));
     let candidate = |lease| CampaignRequest { name: "e".into(), lease, value: "v".into() };
     let leader = election.campaign(candidate(source.grant(1, 600).await)).await.unwrap().into_inner().leader;
-    let (mut client, second) = (election.clone(), candidate(source.grant(2, 600).await));
+    let mut client = election.clone();
+    let second = candidate(source.grant(2, 600).await);
     let waiting = tokio::spawn(async move { client.campaign(second).await });
     let mut observed = election.observe(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();
     let mut next_leader = async || observed.message().await.unwrap().unwrap().kv.unwrap().lease;

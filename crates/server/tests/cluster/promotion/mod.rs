@@ -65,7 +65,8 @@ impl Standby {
 
     /// Starts a cluster that can't reach the source yet.
     async fn launch(source: &TestMember, members: usize, options: Options) -> Standby {
-        let (links, directory) = ([Link::default(), Link::default()], tempfile::tempdir().unwrap());
+        let links = [Link::default(), Link::default()];
+        let directory = tempfile::tempdir().unwrap();
         links.iter().for_each(|link| link.set(Mode::Down));
         let link = links[0].clone();
         let [linked, cut_off] = links.map(|link| client(source, link, options.user));

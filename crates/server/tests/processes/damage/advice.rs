@@ -111,7 +111,8 @@ async fn one_of_two_members_cannot_be_repaired() {
 
 #[tokio::test]
 async fn the_directory_of_another_cluster_is_never_replaced() {
-    let (mut three, mut stranger) = (start_three(), start(&[]));
+    let mut three = start_three();
+    let mut stranger = start(&[]);
     let (written, foreign) = (Written::to(&three[0]).await, Written::to(&stranger).await);
     stop(&mut stranger).await;
     let member = &mut three[0];

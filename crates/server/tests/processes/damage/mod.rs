@@ -60,7 +60,8 @@ impl Written {
     }
 
     async fn put_value(&mut self, server: &Server, key: usize, value: String) -> i64 {
-        let (key, due) = (format!("k{key}"), Instant::now() + TIMEOUT);
+        let key = format!("k{key}");
+        let due = Instant::now() + TIMEOUT;
         loop {
             match KvClient::new(connect(server)).put(put(&key, value.clone())).await {
                 Ok(answer) => {

@@ -25,7 +25,8 @@ use crate::processes::{preload, start, stop, unstarted};
 
 /// Writes ten keys twice and a last one, from revision 2 on. Returns all values in that order.
 async fn write_twice(server: &Server) -> (Written, Vec<String>) {
-    let (mut written, mut values) = (Written::default(), Vec::new());
+    let mut written = Written::default();
+    let mut values = Vec::new();
     for key in (0..10).chain(0..=10) {
         values.push(written.put_block(server, key).await);
     }
@@ -168,7 +169,8 @@ async fn a_cluster_recovers_from_passing_read_errors_on_all_members() {
 async fn the_archive_of_an_abandoned_history_is_not_read() {
     let mut server = start(&["--history-retention=1h"]);
     stop(&mut server).await;
-    let (data, backup) = (server.data_dir(), server.path("backup"));
+    let data = server.data_dir();
+    let backup = server.path("backup");
     replace(&backup, &data);
     for history in ["abandoned", "current"] {
         server.restart().unwrap();

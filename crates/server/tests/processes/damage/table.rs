@@ -100,7 +100,8 @@ impl Subject {
 
     /// Writes such that the archive, the tables and the log each have something that the others lack.
     async fn write(&mut self) {
-        let (channel, due) = (connect(&self.servers[0]), Instant::now() + TIMEOUT);
+        let channel = connect(&self.servers[0]);
+        let due = Instant::now() + TIMEOUT;
         // A new archive may begin only after the first of these compactions.
         loop {
             let old = self.put(0).await;
@@ -195,7 +196,8 @@ impl Subject {
 
     /// Waits until one of two damaged members is ready, or both wait for a leader that needs one of them.
     async fn lacks_majority(&self) -> Result<bool> {
-        let (damaged, due) = (&self.servers[..2], Instant::now() + TIMEOUT);
+        let damaged = &self.servers[..2];
+        let due = Instant::now() + TIMEOUT;
         while damaged.iter().all(|server| server.logged(READY) == 0) {
             if damaged
                 .iter()
@@ -316,7 +318,8 @@ async fn run(lane: Lane, other_cluster: &Path) -> (Outcomes, String) {
         (subject, from)
     };
     let (mut subject, mut from) = start().await;
-    let (mut outcomes, mut report) = (Outcomes::new(), String::new());
+    let mut outcomes = Outcomes::new();
+    let mut report = String::new();
     for (row, column) in cells(lane) {
         let (part, harm) = (PARTS[row].0, HARMS[column].0);
         let outcome = subject.test(part, harm, &from).await;
@@ -339,7 +342,8 @@ async fn run(lane: Lane, other_cluster: &Path) -> (Outcomes, String) {
 async fn no_damage_leads_to_a_wrong_answer() {
     let mut stranger = Subject::start(Lane { members: 1, damaged: 1, is_killed: false }).await;
     let other_cluster = &stranger.preserve(0, "copy", 30).await;
-    let (mut outcomes, mut report) = (Outcomes::new(), String::new());
+    let mut outcomes = Outcomes::new();
+    let mut report = String::new();
     std::thread::scope(|scope| {
         let lanes = [(1, 1, false), (1, 1, true), (3, 1, false), (3, 1, true), (3, 2, true)].map(
             |(members, damaged, is_killed)| {

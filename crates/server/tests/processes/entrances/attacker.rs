@@ -131,7 +131,8 @@ impl Attacker {
         let addresses = if call.entrance.port == Port::Metrics { &ADDRESSES[1..] } else { &ADDRESSES[..] };
         let attacker = Arc::new(Attacker { call, events: Mutex::default(), bytes: AtomicUsize::new(0) });
         for _ in 0..connections {
-            let (attacker, address) = (attacker.clone(), addresses[tasks.len() % addresses.len()]);
+            let attacker = attacker.clone();
+            let address = addresses[tasks.len() % addresses.len()];
             tasks.spawn(async move {
                 loop {
                     if attacker.connect(address, port, streams).await.is_err() {
@@ -240,7 +241,8 @@ impl Attacker {
     }
 
     async fn send(&self, body: &mut SendStream<Bytes>) -> Result<()> {
-        let (mut sent, all) = (0, self.call.pieces.iter().map(Bytes::len).sum::<usize>());
+        let mut sent = 0;
+        let all = self.call.pieces.iter().map(Bytes::len).sum::<usize>();
         for mut rest in self.call.pieces.iter().cloned() {
             while !rest.is_empty() {
                 body.reserve_capacity(rest.len());

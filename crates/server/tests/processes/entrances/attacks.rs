@@ -160,7 +160,8 @@ fn unfinished(call: Call) -> Vec<Call> {
 
 fn endless(call: Call) -> Vec<Call> {
     // More than the largest request in JSON. A stream would take requests forever, so it gets fewer.
-    let (beyond_limit, for_stream) = (80, quick_or_full(1, 16));
+    let beyond_limit = 80;
+    let for_stream = quick_or_full(1, 16);
     let count = match call.entrance.port {
         _ if call.entrance.client_streams => for_stream,
         // The peer port discards what follows a message. This is more than the window of a stream.

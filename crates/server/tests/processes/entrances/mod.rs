@@ -69,7 +69,8 @@ struct Target {
 
 impl Target {
     fn start(name: &'static str, source: Option<&Server>) -> Target {
-        let (mut server, metrics_port) = (Server::new(programs::stentor(), FLAGS).unwrap(), free_port());
+        let mut server = Server::new(programs::stentor(), FLAGS).unwrap();
+        let metrics_port = free_port();
         server.flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
         server.flags.push(format!("--audit-log={}", server.path("audit").display()));
         for (name, limit) in LIMITS {
@@ -152,7 +153,9 @@ async fn endure(
     attackers: &[Arc<Attacker>],
 ) -> Result<()> {
     let started = Instant::now();
-    let (mut moved, mut quiet_rounds, mut rounds_since_arrival) = (0, 0, 0);
+    let mut moved = 0;
+    let mut quiet_rounds = 0;
+    let mut rounds_since_arrival = 0;
     let mut round = 0;
     // A server may also let an attack trickle for a long time.
     while rounds_since_arrival < quick_or_full(15, 150) && quiet_rounds.min(rounds_since_arrival) < QUIET_ROUNDS {
@@ -190,7 +193,8 @@ async fn run(
     clients: &mut [Steady],
     root: &Token,
 ) -> Result<()> {
-    let (calls, started) = (attack.calls(&root.0), Instant::now());
+    let calls = attack.calls(&root.0);
+    let started = Instant::now();
     let mut tasks = JoinSet::new();
     let start = |call: &Call| Attacker::start(call.clone(), attacked.port(call.entrance.port), &mut tasks);
     let attackers: Vec<_> = calls.iter().map(start).collect();
@@ -199,7 +203,8 @@ async fn run(
         result = watch_memory(targets) => result,
         result = endure((attack, attacked), targets, clients, &attackers) => result,
     };
-    let (mut bytes, mut events) = (0, BTreeMap::new());
+    let mut bytes = 0;
+    let mut events = BTreeMap::new();
     for attacker in &attackers {
         bytes += attacker.bytes.load(Relaxed);
         attacker.events.lock().iter().for_each(|event| *events.entry(*event).or_insert(0) += 1);

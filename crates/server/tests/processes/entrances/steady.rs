@@ -49,7 +49,8 @@ pub(super) struct Steady {
 
 impl Steady {
     pub(super) async fn connect(target: &Target, token: &Token) -> Steady {
-        let (channel, key) = (channel(&target.server).await, format!("a/{}", target.name));
+        let channel = channel(&target.server).await;
+        let key = format!("a/{}", target.name);
         let create = WatchCreateRequest { key: key.clone().into(), ..WatchCreateRequest::default() };
         let create = tokio_stream::once(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
         let mut watches = WatchClient::with_interceptor(channel.clone(), token.clone());

@@ -41,7 +41,8 @@ async fn survives_a_kill(mut three: Processes) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_certificates_of_an_authority() {
-    let (folder, authority) = (tempfile::tempdir().unwrap(), Authority::new());
+    let folder = tempfile::tempdir().unwrap();
+    let authority = Authority::new();
     let ca = authority.write(folder.path(), "ca");
     let files = authority.sign("member", &["127.0.0.1"]).write(folder.path(), "member");
     let flags = ["", "peer-"].map(|who| {
@@ -69,7 +70,8 @@ async fn cluster_with_generated_certificates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_a_directory_of_certificates() {
-    let (folder, authority) = (tempfile::tempdir().unwrap(), Authority::new());
+    let folder = tempfile::tempdir().unwrap();
+    let authority = Authority::new();
     authority.write(folder.path(), "ca");
     authority.sign("stentor-member", &["127.0.0.1"]).write(folder.path(), "tls");
     let user = client(&authority.pem, Some(&authority.sign("root", &[])), b"h2");
@@ -92,7 +94,8 @@ async fn members_share_a_certificate_with_a_wildcard() {
     if !preload::WORKS {
         return stentor_harness::skip("there is no LD_PRELOAD");
     }
-    let (folder, authority) = (tempfile::tempdir().unwrap(), Authority::new());
+    let folder = tempfile::tempdir().unwrap();
+    let authority = Authority::new();
     let files = authority.sign("member", &["*.etcd.test"]).write(folder.path(), "member");
     let mut cluster = with_encrypted_peers(&[
         &format!("--peer-cert-file={}", files.certificate.display()),

@@ -56,7 +56,8 @@ async fn a_copied_data_directory_can_become_a_new_cluster() {
     }
     three.converge().await.unwrap();
     let before = three.kv(1).range(prefixed("k")).await.unwrap().into_inner();
-    let (id, mut bumped) = (before.header.unwrap().member_id, None);
+    let id = before.header.unwrap().member_id;
+    let mut bumped = None;
     three[1].kill();
     three[1].flags = vec!["--force-new-cluster".to_owned()];
     assert!(three[1].restart().is_err(), "the other two are still running");

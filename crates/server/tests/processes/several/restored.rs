@@ -122,7 +122,8 @@ async fn one_restored_member_stays_out_of_the_live_cluster() {
 async fn a_backup_can_be_restored_member_by_member_twice() {
     let mut three = start_three(FAST);
     put_until_done(&mut three.kv(0), "k", "saved").await;
-    let (backup, original) = (save(&three[0], "backup"), ids(&three, 0).await);
+    let backup = save(&three[0], "backup");
+    let original = ids(&three, 0).await;
     for _ in 0..2 {
         put_until_done(&mut three.kv(0), "k", "unwanted").await;
         let seen = assert_all_have(&mut three, "unwanted").await;
@@ -198,7 +199,8 @@ async fn watchers_notice_every_restore() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_relay_takes_scheduled_snapshots_once_it_is_promoted_and_they_can_be_restored() {
-    let (mut source, backups) = (start(&[]), tempfile::tempdir().unwrap());
+    let mut source = start(&[]);
+    let backups = tempfile::tempdir().unwrap();
     kv(&source).await.put(put("k", "saved")).await.unwrap();
     let flag = format!("--snapshot-dir={}", backups.path().display());
     let relay = Server::start_relay(&source.binary, &source.endpoint(), &[&flag]).unwrap();

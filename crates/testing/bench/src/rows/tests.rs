@@ -18,7 +18,8 @@ fn stentor() -> std::path::PathBuf {
 
 /// Returns the faults of the server, and checks that the row has measured what its goals and the page need.
 fn faults(row: &Row, binary: &Path) -> Vec<String> {
-    let (name, stentor) = (row.name, stentor());
+    let name = row.name;
+    let stentor = stentor();
     let run = async { row.run(&mut Target::start(binary, row.setup, &stentor).await?, Size::Tiny).await };
     let figures = block_on(run).unwrap_or_else(|error| panic!("{name}: {error:#}"));
     let of_goals = row.goals.iter().map(|goal| goal.0).filter(|figure| !figure.contains("1,000,000"));
@@ -109,7 +110,8 @@ fn running_servers_are_measured_but_never_restarted() {
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn wrong_responses_and_failed_calls_end_a_load() {
     let test = async {
-        let (keys, stentor) = (Keys::new("k", 1), stentor());
+        let keys = Keys::new("k", 1);
+        let stentor = stentor();
         let call = async |endpoint, work| Clients::connect(&[endpoint], 1).await?.run(&work, Until::Count(1)).await;
         for setup in [Setup::Tls, Setup::Auth] {
             let target = Target::start(&stentor, setup, &stentor).await?;

@@ -12,7 +12,8 @@ use stentor_harness::settings::{count, seed};
 const ATTEMPTS: usize = 5;
 
 async fn against(reference: Release, auth: bool, postgres: Option<PathBuf>) -> Result<()> {
-    let (subject, reference) = (programs::stentor().to_owned(), reference.etcd);
+    let subject = programs::stentor().to_owned();
+    let reference = reference.etcd;
     let requests = count("STENTOR_INTEROP_REQUESTS", 500);
     let options =
         Options { reference, subject, postgres, seed: seed(1), requests, auth, keep_going: false, trace: false };

@@ -127,7 +127,8 @@ fn check_countdown(ctl: &Tool) -> Result<()> {
 /// Restores a snapshot into a new server, which is not started yet. `restorer` may be a tool of etcd or Stentor.
 fn restored(server: &Path, restorer: &Tool, file: &Path, flags: &[&str]) -> Result<Server> {
     let server = Server::new(server, &[])?;
-    let (Peer { name, url, cluster, .. }, data) = (server.peer.as_ref().context("no peer URL")?, server.data_dir());
+    let Peer { name, url, cluster, .. } = server.peer.as_ref().context("no peer URL")?;
+    let data = server.data_dir();
     let (file, data) = (file.to_string_lossy(), data.to_string_lossy());
     let place = ["--name", name, "--initial-cluster", cluster, "--initial-advertise-peer-urls", url];
     restorer.run(&[&["snapshot", "restore", &file, "--data-dir", &data], &place[..], flags].concat())?;
@@ -135,7 +136,9 @@ fn restored(server: &Path, restorer: &Tool, file: &Path, flags: &[&str]) -> Resu
 }
 
 fn move_and_back(release: &Release) -> Result<()> {
-    let (stentor, ctl, Release { etcd, etcdctl, .. }) = (programs::stentor(), programs::stentorctl(), release);
+    let stentor = programs::stentor();
+    let ctl = programs::stentorctl();
+    let Release { etcd, etcdctl, .. } = release;
     let etcdutl = release.restorer().context("the variable for etcdutl is not set")?;
     let user = |server: &Server, user: &str| {
         Tool::new(ctl, &server.endpoint()).with_flags(&["--user".to_owned(), user.to_owned()])

@@ -34,7 +34,8 @@ fn relay_cluster(server: &Path, source: &[Server]) -> Result<Vec<Server>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
-    let (server, ctl) = (programs::stentor(), programs::stentorctl());
+    let server = programs::stentor();
+    let ctl = programs::stentorctl();
     let as_root = |server: &Server| Tool::new(ctl, &server.endpoint()).with_flags(&["--user=root:r".to_owned()]);
     let password = tempfile::NamedTempFile::new()?;
     std::fs::write(&password, "f")?;
@@ -64,7 +65,9 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
         let mut watch = client.watch(KeyRange::key("k")).await?;
         let tool = as_root(&relay);
         let promotion = tokio::task::spawn_blocking(move || tool.json(&["relay", "promote"]));
-        let (mut written, mut seen, mut is_last) = (Vec::new(), Vec::new(), false);
+        let mut written = Vec::new();
+        let mut seen = Vec::new();
+        let mut is_last = false;
         while !is_last {
             is_last = promotion.is_finished();
             written.push(client.put("k", "v").await?);
@@ -98,7 +101,8 @@ async fn a_relay_takes_over_from_etcd_with_users_and_leases() -> Result<()> {
 
 /// Runs a command until its output satisfies a condition.
 async fn until(tool: &Tool, command: &str, condition: impl Fn(&str) -> bool) -> Result<()> {
-    let (mut ticks, start) = (tokio::time::interval(Duration::from_millis(200)), Instant::now());
+    let mut ticks = tokio::time::interval(Duration::from_millis(200));
+    let start = Instant::now();
     while !condition(&run(tool, command)?) {
         ensure!(start.elapsed() < TIMEOUT, "{command}: {}", run(tool, command)?);
         ticks.tick().await;
@@ -108,7 +112,8 @@ async fn until(tool: &Tool, command: &str, condition: impl Fn(&str) -> bool) -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_lasts_for_as_long_as_the_fenced_etcd_renews_it() -> Result<()> {
-    let (server, ctl) = (programs::stentor(), programs::stentorctl());
+    let server = programs::stentor();
+    let ctl = programs::stentorctl();
     for Release { etcd, .. } in Release::all_or_skip() {
         let source = Server::start(&etcd, &[])?;
         let mut relay = Server::start_relay(server, &source.endpoint(), &[])?;
@@ -140,7 +145,8 @@ async fn a_lease_lasts_for_as_long_as_the_fenced_etcd_renews_it() -> Result<()> 
 #[test]
 fn a_promoted_cluster_restarts_with_either_command_line() -> Result<()> {
     let Some(Release { etcd, .. }) = Release::newest_or_skip() else { return Ok(()) };
-    let (server, ctl) = (programs::stentor(), programs::stentorctl());
+    let server = programs::stentor();
+    let ctl = programs::stentorctl();
     let source = Server::start_cluster(&etcd, 3, &[])?;
     let mut members = relay_cluster(server, &source)?;
     let tools: Vec<Tool> = members.iter().map(|member| Tool::new(ctl, &member.endpoint())).collect();
@@ -161,7 +167,8 @@ fn a_promoted_cluster_restarts_with_either_command_line() -> Result<()> {
 #[test]
 fn a_relay_that_restarts_without_its_source_can_be_forced() -> Result<()> {
     let Some(Release { etcd, .. }) = Release::newest_or_skip() else { return Ok(()) };
-    let (server, ctl) = (programs::stentor(), programs::stentorctl());
+    let server = programs::stentor();
+    let ctl = programs::stentorctl();
     let mut source = Server::start(&etcd, &[])?;
     let mut relay = Server::start_relay(server, &source.endpoint(), &[])?;
     let tool = Tool::new(ctl, &relay.endpoint());
@@ -191,7 +198,8 @@ async fn a_cluster_with_an_outdated_copy_stops_and_keeps_its_data() -> Result<()
     let ended = members.iter_mut().map(|member| Box::pin(member.ended()));
     let (status, first, rest) = futures::future::select_all(ended).await;
     drop(rest);
-    let (status, log) = (status?, members[first].log_tail());
+    let status = status?;
+    let log = members[first].log_tail();
     ensure!(!status.success() && log.contains("may have the only remaining data"), "{log}");
     ensure!(members.iter().all(|member| member.data_dir().join("node/log").is_dir()));
     Ok(())

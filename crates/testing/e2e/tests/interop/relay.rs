@@ -71,7 +71,8 @@ async fn events(watch: &mut Watch, last: Revision) -> Result<Vec<Seen>> {
         let item = tokio::time::timeout(TIMEOUT, watch.next()).await.context("no event")?;
         match item.context("the watch has ended")?? {
             WatchItem::Events(batch) => seen.extend(batch.iter().map(|event| {
-                let (key, value) = (event.kv().key().to_vec(), event.kv().value().to_vec());
+                let key = event.kv().key().to_vec();
+                let value = event.kv().value().to_vec();
                 (event.revision().get(), event.kind(), key, value)
             })),
             other => bail!("{other:?} was not asked for"),

@@ -51,9 +51,11 @@ fn saved_with(saver: &Path) -> Result<()> {
     let granted = ctl.run(&["lease", "grant", "1000"])?;
     let lease = granted.split_whitespace().nth(1).context("no lease id")?.to_owned();
     ctl.prints(&["put", "held", "x", &format!("--lease={lease}")], "OK\n")?;
-    let (before, ids_before) = (content(&ctl)?, ids(&ctl)?);
+    let before = content(&ctl)?;
+    let ids_before = ids(&ctl)?;
 
-    let (data, file) = (server.data_dir(), server.path("snapshot.db"));
+    let data = server.data_dir();
+    let file = server.path("snapshot.db");
     let path = file.to_string_lossy();
     saver.run(&["snapshot", "save", &path])?;
     let status = ctl.json(&["snapshot", "status", &path])?;
@@ -91,7 +93,8 @@ fn saved_with(saver: &Path) -> Result<()> {
 /// Restoring increases revisions by default, so that relays of the old cluster notice the restore.
 #[test]
 fn snapshots_restore_a_cluster_of_three() -> Result<()> {
-    let (binary, ctl) = (programs::stentor(), programs::stentorctl());
+    let binary = programs::stentor();
+    let ctl = programs::stentorctl();
     let mut old = Server::start(binary, &[])?;
     let at = |server: &Server| Tool::new(ctl, &server.endpoint());
     at(&old).prints(&["put", "a", "1"], "OK\n")?;
@@ -103,7 +106,8 @@ fn snapshots_restore_a_cluster_of_three() -> Result<()> {
 
     let mut members = Server::new_cluster(binary, 3, &[])?;
     for member in &members {
-        let (Peer { name, cluster, .. }, data) = (member.peer.as_ref().context("no peer URL")?, member.data_dir());
+        let Peer { name, cluster, .. } = member.peer.as_ref().context("no peer URL")?;
+        let data = member.data_dir();
         let flags = ["--name", name, "--initial-cluster", cluster, "--data-dir", &data.to_string_lossy()];
         at(member).run(&[&["snapshot", "restore", &file.to_string_lossy()][..], &flags].concat())?;
     }

@@ -283,7 +283,9 @@ async fn fragments(side: &mut Side) -> Result<()> {
     let puts = || (0..100).map(|n| Op::RequestPut(put(&format!("k{n:02}"), &value)));
     for _ in 0..2 {
         side.txn(puts()).await?;
-        let (mut events, mut parts, mut more) = (Vec::new(), 0, true);
+        let mut events = Vec::new();
+        let mut parts = 0;
+        let mut more = true;
         while more {
             let part = side.response().await?;
             ensure!(prost::Message::encoded_len(&part) < LIMIT && !part.events.is_empty(), "part {parts}");

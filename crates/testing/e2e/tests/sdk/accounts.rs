@@ -124,7 +124,8 @@ async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
     root.role_grant_permission("worker", Permission::read_write(KeyRange::prefix("/task/"))).await?;
     root.user_add("me", "old").await?;
     root.user_grant_role("me", "worker").await?;
-    let (proxy, vault) = (Proxy::start(&server.endpoint())?, Vault(Arc::new(Mutex::new("old".to_owned()))));
+    let proxy = Proxy::start(&server.endpoint())?;
+    let vault = Vault(Arc::new(Mutex::new("old".to_owned())));
     let source = vault.clone();
     let me = Client::builder([proxy.endpoint()]).credentials_from(move || std::future::ready(Ok(source.secret())));
     let me = me.call_timeout(TIMEOUT).seed(1).connect().await?;

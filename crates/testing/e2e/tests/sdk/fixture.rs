@@ -92,7 +92,8 @@ impl Reader {
     pub(crate) fn new(mut watch: Watch, after: i64) -> Reader {
         let events = Arc::new(Mutex::new(Vec::new()));
         let (report, progress) = watch::channel(Progress::default());
-        let (range, seen) = (watch.range().clone(), events.clone());
+        let range = watch.range().clone();
+        let seen = events.clone();
         let reading = tokio::spawn(async move {
             let mut error = None;
             while let Some(item) = watch.next().await {

@@ -38,7 +38,8 @@ async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
     for reader in &mut readers {
         reader.until("a resume", |progress| progress.resumes > 0).await?;
     }
-    let (elapsed, reconnects) = (ready.elapsed(), accepted(&fixture) - before);
+    let elapsed = ready.elapsed();
+    let reconnects = accepted(&fixture) - before;
     println!("{WATCHES} watches resumed within {elapsed:?} of the server's return, over {reconnects} new connections");
     ensure!(reconnects <= RECONNECTS, "{reconnects} connections for {WATCHES} watches to resume");
     let last = fixture.put("/w", "1").await?;

@@ -322,7 +322,8 @@ impl Run {
 
     /// Simulates a step of the server.
     fn serve(&mut self, what: u64) {
-        let (store, random) = (&self.store, &mut self.random);
+        let store = &self.store;
+        let random = &mut self.random;
         // A token that expires before it was used once counts as refused.
         let fresh = self.group.watchers.values().any(|watcher| watcher.refreshed);
         let Some(stream) = &mut self.stream else { return };
@@ -456,7 +457,8 @@ fn distant_watchers_move_to_a_separate_stream() {
         (Start::From(at(1)), Some(Distance::Behind)),
         (Start::From(at(CURRENT + 2)), Some(Distance::Ahead)),
     ] {
-        let (now, progress) = (Instant::now(), ProgressOptions::default());
+        let now = Instant::now();
+        let progress = ProgressOptions::default();
         let options =
             GroupOptions { backoff: Backoff::default(), progress, has_credentials: false, can_catch_up: false };
         let mut group = WatcherGroup::new(options, Random::seeded(1));
@@ -490,8 +492,10 @@ fn new_group() -> WatcherGroup {
 /// A relay with a prefix requests progress all the time, also while its watcher waits for a leader.
 #[test]
 fn requests_before_a_watcher_exists_do_not_delay_its_progress() {
-    let (now, at) = (Instant::now(), |revision| Revision::new(revision).unwrap());
-    let (mut group, buffer) = (new_group(), Buffer::new(1000, OptionalItems::default()));
+    let now = Instant::now();
+    let at = |revision| Revision::new(revision).unwrap();
+    let mut group = new_group();
+    let buffer = Buffer::new(1000, OptionalItems::default());
     group.add(0, Watcher::new(Spec::new(KeyRange::all(), Start::From(at(90))), buffer.clone()), now);
     group.opened(Endpoint::parse("a:1").unwrap(), now);
     group.version(ServerVersion::parse("3.7.0"));
@@ -510,7 +514,8 @@ fn requests_before_a_watcher_exists_do_not_delay_its_progress() {
 #[test]
 fn a_stream_is_replaced_if_its_member_never_reaches_the_revision_that_was_read() {
     for catches_up in [false, true] {
-        let (mut now, mut group) = (Instant::now(), new_group());
+        let mut now = Instant::now();
+        let mut group = new_group();
         let header = |revision| Some(ResponseHeader { cluster_id: 7, revision, ..Default::default() });
         let buffer = Buffer::new(1000, OptionalItems::default());
         group.add(0, Watcher::new(Spec::new(KeyRange::all(), Start::Now), buffer), now);
@@ -534,7 +539,8 @@ fn a_stream_is_replaced_if_its_member_never_reaches_the_revision_that_was_read()
 /// creation of a watcher can therefore arrive after it, and doesn't cover that watcher.
 #[test]
 fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
-    let (now, at) = (Instant::now(), |revision| Revision::new(revision).unwrap());
+    let now = Instant::now();
+    let at = |revision| Revision::new(revision).unwrap();
     let mut group = new_group();
     let header = |revision| Some(ResponseHeader { cluster_id: 7, revision, ..Default::default() });
     let watch = |group: &mut WatcherGroup, id: i64, start| {

@@ -100,7 +100,8 @@ struct ServerWatcher {
 
 impl Stream {
     pub(super) fn new(version: Option<ServerVersion>, applied: i64) -> Stream {
-        let (watchers, out) = (BTreeMap::new(), VecDeque::new());
+        let watchers = BTreeMap::new();
+        let out = VecDeque::new();
         Stream { version, applied, token_good: true, dead: false, watchers, ids: 0, out, asked: false }
     }
 

@@ -42,7 +42,8 @@ impl Twins {
     async fn step(&mut self, random: &mut StdRng) -> Result<()> {
         let tables = self.service.backup();
         let ids = [0, 1 << 63, u64::MAX];
-        let (id, number) = (ids[random.random_range(0..ids.len())], random.random_range(0..2));
+        let id = ids[random.random_range(0..ids.len())];
+        let number = random.random_range(0..2);
         let mut label = || Bytes::from(vec![random.random_range(0..2)]);
         let (old, new) = (label(), label());
         let batch = Batch { digest: random.random_range(0..Place::MODULUS), data: data(random) };
@@ -126,7 +127,8 @@ pub(super) async fn compare(url: &str) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed(1));
     let mut clusters = ["A".repeat(100), "ä'; --".to_owned()].map(|name| (Twins::new(url, &name), name));
     for step in 0.. {
-        let (mut appended, mut published) = (0, 0);
+        let mut appended = 0;
+        let mut published = 0;
         for (twins, _) in &mut clusters {
             twins.step(&mut random).await?;
             appended += twins.appended;
@@ -141,7 +143,8 @@ pub(super) async fn compare(url: &str) -> Result<()> {
     for (twins, name) in &clusters {
         let tables = twins.service.backup();
         let sizes = tables.rows.values().map(|row| &row.data).chain(tables.pieces.values()).map(Bytes::len);
-        let (rows, bytes) = (tables.rows.len() as u64, sizes.sum::<usize>() as u64);
+        let rows = tables.rows.len() as u64;
+        let bytes = sizes.sum::<usize>() as u64;
         if tables.head.is_some() || !tables.pieces.is_empty() {
             let is_lost = tables.head.is_none_or(|head| head.is_lost);
             expected.push(ClusterInfo { name: name.clone(), is_lost, rows, bytes });
@@ -202,7 +205,8 @@ async fn the_tables_reuse_their_space() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let servers = Servers::start(&programs, &["autovacuum = off"])?;
     let mut member = Member::join(&servers.url(), 1).await?;
-    let (data, mut sizes) = (Bytes::from(vec![0; 20_000]), Vec::new());
+    let data = Bytes::from(vec![0; 20_000]);
+    let mut sizes = Vec::new();
     for id in 0..4 {
         let mut place = Place::default();
         for _ in 0..300 {

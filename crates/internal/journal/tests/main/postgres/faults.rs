@@ -115,7 +115,8 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
 
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
-    let (url, addresses) = (servers.url(), servers.addresses());
+    let url = servers.url();
+    let addresses = servers.addresses();
     let once = async |url: &str| connect(url, "test").create(Bytes::new()).await;
 
     let nowhere = format!("127.0.0.1:{}", free_port());

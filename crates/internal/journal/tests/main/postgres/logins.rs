@@ -47,7 +47,8 @@ async fn each_sslmode_works_as_in_libpq() -> Result<()> {
     log_in(&servers, "sslmode=prefer").await?;
     assert_fails(log_in(&servers, "sslmode=require").await, ErrorKind::Refused, "requires TLS");
 
-    let (directory, authority) = (tempfile::tempdir()?, Authority::new());
+    let directory = tempfile::tempdir()?;
+    let authority = Authority::new();
     let trusted = format!("sslrootcert={}", authority.write(directory.path(), "ca").display());
     let foreign = format!("sslrootcert={}", Authority::new().write(directory.path(), "foreign").display());
     let identity = authority.sign("other.example.com", &["db.example.com"]);
@@ -99,7 +100,8 @@ async fn each_sslmode_works_as_in_libpq() -> Result<()> {
 async fn members_log_in_with_a_password_or_a_certificate() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let mut servers = start(&programs)?;
-    let (directory, authority) = (tempfile::tempdir()?, Authority::new());
+    let directory = tempfile::tempdir()?;
+    let authority = Authority::new();
     servers.primary().write_file("ca.crt", &authority.pem)?;
     servers.primary().set("ssl_ca_file", "ca.crt")?;
     present(&mut servers, &authority.sign("", &["db.example.com"]))?;

@@ -51,7 +51,8 @@ async fn a_transaction_pooler_changes_nothing() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let Some(pgbouncer) = third_party_or_skip("STENTOR_TEST_PGBOUNCER") else { return Ok(()) };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
-    let (directory, port) = (tempfile::tempdir()?, free_port());
+    let directory = tempfile::tempdir()?;
+    let port = free_port();
     let server = servers.addresses()[0].replace(':', " port=");
     let settings = format!(
         "[databases]\nstentor = host={server} user=stentor\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
@@ -75,7 +76,8 @@ async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let Some(pgpool) = third_party_or_skip("STENTOR_TEST_PGPOOL") else { return Ok(()) };
     let mut servers = Servers::start_with_standby(&programs, &[])?;
-    let (directory, port) = (tempfile::tempdir()?, free_port());
+    let directory = tempfile::tempdir()?;
+    let port = free_port();
     let at = directory.path().display();
     let mut settings = format!(
         "backend_clustering_mode = 'streaming_replication'\nload_balance_mode = on\nfailover_on_backend_shutdown = on\n\

@@ -264,10 +264,15 @@ fn torn_appends_are_not_damage() {
     while log.current.number < 4 {
         log.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
     }
-    let (before, last, from, name) = (disk.copy(), log.last(), log.end as usize, segment_name(4));
+    let before = disk.copy();
+    let last = log.last();
+    let from = log.end as usize;
+    let name = segment_name(4);
     let entries = [1, 2, 3, 4, 5, 6].map(|nth| entry(1, last.index + nth));
     log.append(None, &entries, Durability::Synced).unwrap();
-    let (old, new, to) = (before.contents(&name).unwrap(), disk.contents(&name).unwrap(), log.end as usize);
+    let old = before.contents(&name).unwrap();
+    let new = disk.contents(&name).unwrap();
+    let to = log.end as usize;
     let last_with = |is_written: &dyn Fn(usize) -> bool| {
         let torn = before.copy();
         torn.put(&name, (0..old.len()).map(|at| if is_written(at) { new[at] } else { old[at] }).collect());

@@ -21,7 +21,8 @@ struct Content {
 
 impl Content {
     fn of(log: &Log) -> Result<Content, ReadError> {
-        let (start, last) = (log.start(), log.last());
+        let start = log.start();
+        let last = log.last();
         let mut entries = Vec::new();
         while start.index + (entries.len() as u64) < last.index {
             let next = start.index + 1 + entries.len() as u64;

@@ -119,7 +119,8 @@ impl Run {
         let at = self.states.iter().position(|state| *state == found);
         let at = at.unwrap_or_else(|| panic!("the log is {found:#?}\nand should be one of {:#?}", self.states));
         // Choose any of the equal ones.
-        let (lost, kept) = (self.states.len() - 1 - at, at);
+        let lost = self.states.len() - 1 - at;
+        let kept = at;
         if lost > 0 {
             self.reach("crash loses unsynced changes");
         }
@@ -193,7 +194,8 @@ impl Run {
         drop(log);
         let disk = self.disk.clone().unwrap();
         disk.clear_faults();
-        let (before, attempted) = (self.states.len(), self.states.last().cloned().unwrap());
+        let before = self.states.len();
+        let attempted = self.states.last().cloned().unwrap();
         if self.chance.one_in(2) {
             self.crash_disk(&disk);
             self.opening_fails(&disk);
@@ -361,7 +363,8 @@ impl Run {
 
 #[test]
 fn faulty_disk_agrees_with_the_model() {
-    let (cases, first) = (settings::count("STENTOR_CASES", 300), settings::seed(1));
+    let cases = settings::count("STENTOR_CASES", 300);
+    let first = settings::seed(1);
     let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
     for seed in first..first + cases {
         println!("replay with STENTOR_CASES=1 STENTOR_SEED={seed}");

@@ -48,7 +48,8 @@ fn log_ids_are_unique_and_permanent() {
 fn a_single_append_takes_one_write_and_one_sync() {
     let (disk, mut log) = created(Options::default());
     for index in 1..=500 {
-        let (writes, syncs) = (disk.writes(), disk.syncs());
+        let writes = disk.writes();
+        let syncs = disk.syncs();
         let hard_state = HardState { term: 1, vote: 1, commit: index - 1 };
         log.append(Some(hard_state), &[entry(1, index, 256)], Durability::Synced).unwrap();
         assert_eq!((disk.writes() - writes, disk.syncs() - syncs), (1, 1));

@@ -18,7 +18,8 @@ fn hand_over(members: &mut Members, messages: Vec<Message>) {
 /// Returns the proposed data in each member's log.
 fn proposed(members: &Members) -> Vec<Vec<Bytes>> {
     let of = |member: &Member| {
-        let (first, last) = (member.replica.log().start().index + 1, member.replica.log().last().index);
+        let first = member.replica.log().start().index + 1;
+        let last = member.replica.log().last().index;
         let entries = member.replica.log().entries(first, last + 1, u64::MAX).unwrap();
         entries.into_iter().map(|entry| entry.data.clone()).filter(|data| data == "data").collect()
     };

@@ -48,7 +48,8 @@ fn read(file: &[u8], names: impl Iterator<Item = String>) -> Result<BTreeMap<Str
 #[test]
 fn written_files_read_the_same() {
     let mut rng = StdRng::seed_from_u64(1);
-    let (mut largest, mut empty) = (0, 0);
+    let mut largest = 0;
+    let mut empty = 0;
     for _ in 0..60 {
         let buckets: BTreeMap<_, _> =
             (0..rng.random_range(0..4)).map(|n| (format!("bucket {n}"), random_bucket(&mut rng))).collect();
@@ -69,7 +70,9 @@ fn damaged_files_are_errors_or_read_as_something_else() {
     let buckets = BTreeMap::from([("a".to_owned(), pairs(200, 9)), ("b".to_owned(), pairs(3, 5000))]);
     let file = file_of(&buckets);
     let names = || buckets.keys().cloned();
-    let (mut refused, mut different, mut unused) = (0, 0, 0);
+    let mut refused = 0;
+    let mut different = 0;
+    let mut unused = 0;
     let mut check = |changed: Vec<u8>, what: String| match catch_unwind(|| read(&changed, names())) {
         Ok(Err(error)) => {
             assert!(!error.to_string().is_empty());

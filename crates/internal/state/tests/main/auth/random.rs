@@ -55,7 +55,8 @@ fn range(random: &mut StdRng) -> (Bytes, Bytes) {
 }
 
 fn random_put(random: &mut StdRng) -> PutRequest {
-    let (key, lease) = (any(random, &KEYS).into(), any(random, &LEASES));
+    let key = any(random, &KEYS).into();
+    let lease = any(random, &LEASES);
     PutRequest { key, value: "new".into(), lease, prev_kv: random.random(), ..Default::default() }
 }
 
@@ -222,7 +223,8 @@ fn requests_reach_only_permitted_keys() {
 
 #[test]
 fn reads_show_only_permitted_keys() {
-    let (mut permitted, mut refused) = (0, 0);
+    let mut permitted = 0;
+    let mut refused = 0;
     for case in 0..settings::count("STENTOR_AUTH_CASES", 3_000_u64) {
         let random = &mut StdRng::seed_from_u64(case);
         let (store, granted) = begin(random);

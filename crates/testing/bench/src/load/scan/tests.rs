@@ -31,7 +31,8 @@ fn finds_messages_in_pieces_of_any_size() {
     let responses = [with_events(), WatchResponse::default(), with_events()];
     let bytes = responses.each_ref().map(framed).concat();
     for size in 1..=bytes.len() {
-        let (mut frames, mut found) = (Frames::default(), Vec::new());
+        let mut frames = Frames::default();
+        let mut found = Vec::new();
         for piece in bytes.chunks(size) {
             let each = |message: &[u8]| {
                 found.push(WatchResponse::decode(message)?);

@@ -21,7 +21,8 @@ fn options(line: &str) -> Result<Options> {
 fn every_step_runs_and_measures_its_goals() {
     let options = options("--server a --keys 1k,2k --swap-rate 300 --swap-seconds 1").unwrap();
     let (server, ctl) = (Some(programs::stentor().into()), Some(programs::stentorctl().into()));
-    let (options, mut report) = (Options { server, ctl, ..options }, Report::default());
+    let options = Options { server, ctl, ..options };
+    let mut report = Report::default();
     block_on(measure(&options, &mut report)).unwrap();
     for goal in report::GOALS {
         let value = report.sizes[1].figures.get(goal.0).or(report.swaps.get(goal.0));
@@ -36,7 +37,8 @@ fn every_step_runs_and_measures_its_goals() {
 fn swaps_run_on_a_running_server() {
     let test = async {
         let target = Target::start(programs::stentor(), Setup::Single, programs::stentor()).await?;
-        let (address, pid) = (target.endpoint().address, target.server()?.pid().unwrap());
+        let address = target.endpoint().address;
+        let pid = target.server()?.pid().unwrap();
         run(&options(&format!("swaps --endpoint {address} --pid {pid} --keys 1k --swap-rate 100 --swap-seconds 1"))?)
             .await
     };
