@@ -14,7 +14,7 @@ const NODE_VERSION: u32 = 20;
 pub(crate) const USAGE: &str = "[--server PATH] [--screenshots] [--install-only]
 
   --screenshots   Also replace the pictures in docs/images
-  --install-only  Only install Chromium and the npm packages, so that `cargo xtask test` includes these tests";
+  --install-only  Only install Chromium and the npm packages, so that `cargo xtask test --ci` includes these tests";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
     let server = args.path("--server")?;

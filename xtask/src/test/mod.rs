@@ -18,7 +18,7 @@ use crate::{console, machine, native, packages, peers, postgresql, protoc};
 pub(crate) const USAGE: &str = "[--ci | --full] [--seed N] [FILTER]
 
   --ci    Run all cases of the slowest tests instead of a sample, and add the benchmark, the fuzz targets, the client's
-          optional TLS features, and chaos on PostgreSQL
+          optional TLS features, chaos on PostgreSQL, and the console in a browser
   --full  Also use large counts and a fresh seed, and add all etcd versions, the soak test, failpoints, semver and the
           minimum Rust version: takes hours
   --seed  Seed of randomized tests, as printed by a run with --full
@@ -229,9 +229,11 @@ impl Suite {
                 .run_program("simulation on a journal", &mut simulation(&["--seeds=24", "--twice=1", "--journal"])?)?;
             report.run_program("chaos", &mut cluster(&["chaos", "--seconds=20"])?)?;
         }
+        if self.tier == Tier::Quick {
+            return Ok(());
+        }
         let time = if self.tier == Tier::Full { "--minutes=30" } else { "--seconds=20" };
         match postgresql::programs() {
-            _ if self.tier == Tier::Quick => {}
             Some(dir) => {
                 report.run_program("chaos on PostgreSQL", cluster(&["chaos", time])?.arg("--postgres").arg(dir))?
             }
