@@ -31,8 +31,9 @@ use std::{fmt, io};
 use anyhow::{Context as _, Result};
 use clap::{Parser, ValueEnum};
 use stentor_harness::database::Lie;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::prelude::*;
 
 use crate::jobs::Summary;
 use crate::run::{Mode, Outcome, run};
@@ -122,14 +123,11 @@ const MAX_SHOWN: usize = 10;
 
 fn main() -> Result<ExitCode> {
     let args = Args::parse();
-    if let Ok(filter) = EnvFilter::try_from_default_env() {
+    if let Ok(filter) = std::env::var("RUST_LOG") {
+        let filter: Targets = filter.parse().context("invalid RUST_LOG")?;
         let time: fn(&mut Writer<'_>) -> fmt::Result = |out| write!(out, "{:?}", turmoil::sim_elapsed());
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_timer(time)
-            .with_ansi(false)
-            .with_writer(io::stderr)
-            .init();
+        let lines = tracing_subscriber::fmt::layer().with_timer(time).with_ansi(false).with_writer(io::stderr);
+        tracing_subscriber::registry().with(filter).with(lines).init();
     }
     if args.part.is_some() {
         run_part(&args)?.report();
