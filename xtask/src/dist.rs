@@ -26,6 +26,10 @@ pub(crate) fn dist(mut args: Args) -> Result<()> {
     let no_pack = args.flag("--no-pack");
     args.finish()?;
     if !no_pack {
+        ensure!(
+            machine::on_path("apt-get").is_some(),
+            "packing needs Debian: pass --no-pack to build only the programs"
+        );
         packages::install_programs(&["help2man", "jq", "umoci"])?;
     }
     let programs = match programs {
