@@ -8,7 +8,7 @@ fail() {
 }
 
 repo=$(realpath "$(dirname "$0")/../..")
-export PATH=$PATH:/usr/sbin:${STENTOR_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/stentor}/release-tools/bin
+export PATH=$PATH:/usr/sbin:${XDG_CACHE_HOME:-$HOME/.cache}/stentor/release-tools/bin
 
 mapfile -t tests < <(basename --suffix .sh "$repo"/xtask/release/tests/*.sh)
 all=(scripts workflows dist tests chaos "${tests[@]}" docs publish)

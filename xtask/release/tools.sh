@@ -8,6 +8,6 @@ DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
     curl debootstrap help2man iproute2 jq lintian openssh-client openssl postgresql procps prometheus python3 \
     qemu-user-static runc strace systemd-container umoci
 micromamba create --yes --quiet --channel conda-forge \
-    --prefix "${STENTOR_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/stentor}/release-tools" \
+    --prefix "${XDG_CACHE_HOME:-$HOME/.cache}/stentor/release-tools" \
     actionlint docker-compose kubernetes-client kubernetes-helm kubernetes-server lychee 'mdbook=0.5' \
     rclone seaweedfs shellcheck

@@ -22,13 +22,10 @@ pub(crate) fn workspace_root() -> PathBuf {
 
 /// Returns the directory for artifacts that are built once per machine.
 pub(crate) fn cache_dir() -> Result<PathBuf> {
-    if let Some(dir) = std::env::var_os("STENTOR_CACHE_DIR") {
-        return Ok(dir.into());
-    }
     if let Some(dir) = std::env::var_os("XDG_CACHE_HOME").filter(|d| !d.is_empty()) {
         return Ok(PathBuf::from(dir).join("stentor"));
     }
-    let home = std::env::var_os("HOME").context("neither STENTOR_CACHE_DIR nor HOME is set: set one of them")?;
+    let home = std::env::var_os("HOME").context("neither XDG_CACHE_HOME nor HOME is set: set one of them")?;
     Ok(PathBuf::from(home).join(".cache").join("stentor"))
 }
 

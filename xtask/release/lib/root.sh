@@ -2,7 +2,7 @@
 # Prints the path of a minimal Debian 12 with systemd, for machines.sh. Installs it the first time, which needs root.
 set -euo pipefail
 
-root=${STENTOR_CACHE_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/stentor}/debian-12
+root=${XDG_CACHE_HOME:-$HOME/.cache}/stentor/debian-12
 if [[ ! -d $root ]]; then
     rm -rf --one-file-system "$root.partial"
     mkdir -p "$root.partial"
