@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use stentor_harness::process::Server;
+use stentor_harness::programs::search_paths;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
 
@@ -82,7 +83,7 @@ fn log(server: &Server) -> Vec<Value> {
 
 /// Runs a command that ends by itself, and returns its output.
 fn output(args: &[&str]) -> Output {
-    Command::new(stentor()).env_clear().args(args).output().unwrap()
+    Command::new(stentor()).env_clear().envs(search_paths()).args(args).output().unwrap()
 }
 
 async fn channel(server: &Server) -> Channel {

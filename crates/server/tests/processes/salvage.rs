@@ -56,7 +56,7 @@ fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn shell(command: &str) -> Result<String, String> {
     let programs = format!(r#"stentor() {{ '{}' "$@"; }}; stentorctl() {{ "$CTL" "$@"; }}"#, stentor().display());
     let mut shell = Command::new("sh");
-    shell.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    shell.env_clear().envs(programs::search_paths());
     if command.contains("stentorctl") {
         shell.env("CTL", programs::stentorctl());
     }

@@ -1,6 +1,7 @@
 //! Finds the programs that tests start. Our own are never optional. Those of third parties are named by environment
 //! variables, which `cargo xtask test` sets.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,6 +22,13 @@ pub fn stentor() -> &'static Path {
 pub fn stentorctl() -> &'static Path {
     static PATH: LazyLock<PathBuf> = LazyLock::new(|| own("STENTOR_TEST_CTL", "stentor-cli", "stentorctl"));
     &PATH
+}
+
+/// Returns the variables that a test must keep if it clears the server's environment. They lead to other programs, and
+/// to an installed RocksDB.
+pub fn search_paths() -> impl Iterator<Item = (&'static str, OsString)> {
+    let names = ["PATH", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"];
+    names.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)))
 }
 
 fn own(variable: &str, package: &str, program: &str) -> PathBuf {

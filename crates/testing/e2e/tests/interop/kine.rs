@@ -96,7 +96,8 @@ async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
         let line =
             if line.contains(":12379") { line.replace(":12379", &kine_port) } else { line.replace(":2379", &port) };
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", &format!("exec ./{line} 2>&1")]).current_dir(&directory).env_clear();
+        shell.args(["-c", &format!("exec ./{line} 2>&1")]).current_dir(&directory);
+        shell.env_clear().envs(programs::search_paths());
         let mut running = Running::start(shell.env("DATABASE", postgres.url()).env("TMPDIR", directory.path()));
         if line.contains("--listen") {
             running.find_line(&line, |line| (line.contains(READY) || line.contains(KINE_READY)).then_some(()));

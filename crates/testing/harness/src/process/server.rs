@@ -344,7 +344,6 @@ impl Drop for Server {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ENDS_WITH_PARENT;
     use super::*;
 
     /// Returns a server that runs a shell script.
@@ -368,6 +367,8 @@ mod tests {
     #[tokio::test]
     async fn a_server_can_end_with_its_parent() {
         use std::os::unix::process::ExitStatusExt as _;
+
+        use crate::process::ENDS_WITH_PARENT;
 
         let mut server = script(&format!("echo {READY}; exec sleep 600"));
         server.wrapper.splice(..0, ENDS_WITH_PARENT.map(String::from));
