@@ -156,7 +156,7 @@ impl History {
         }
         let mut done = BTreeSet::new();
         for (lineage, log) in logs.iter().enumerate() {
-            let mut state = State { log, lineage, pairs: log.pairs_at(log.base), revision: 0 };
+            let mut state = StoreAt { log, lineage, pairs: log.pairs_at(log.base), revision: 0 };
             for revision in log.base..=log.revision {
                 state.revision = revision;
                 let before = state.pairs.clone();
@@ -188,7 +188,7 @@ impl History {
     /// caused it instead.
     fn check_cause(
         &self,
-        state: &State<'_>,
+        state: &StoreAt<'_>,
         before: &Pairs,
         is_claimed: bool,
         done: &mut BTreeSet<usize>,
@@ -227,7 +227,7 @@ impl History {
     }
 
     /// Checks that a revision was caused by an expired lease.
-    fn check_expiry(&self, state: &State<'_>, before: &Pairs) -> Result<(), String> {
+    fn check_expiry(&self, state: &StoreAt<'_>, before: &Pairs) -> Result<(), String> {
         let leases: BTreeSet<_> =
             state.log.at(state.revision).iter().filter_map(|c| c.before.as_ref()).map(|p| p.lease).collect();
         let lease = leases.first().copied().filter(|lease| leases.len() == 1 && *lease != 0);
@@ -250,14 +250,14 @@ fn writer(value: &[u8]) -> Option<usize> {
 }
 
 /// The state at a revision.
-struct State<'a> {
+struct StoreAt<'a> {
     log: &'a Log,
     lineage: usize,
     pairs: Pairs,
     revision: i64,
 }
 
-impl State<'_> {
+impl StoreAt<'_> {
     /// Checks that a response is correct at this revision. Returns whether the operation caused the revision.
     fn check_response(&self, before: &Pairs, operation: &Operation) -> Result<bool, String> {
         let Some((revision, answer)) = &operation.answer else { return Ok(false) };

@@ -13,7 +13,7 @@ use stentor_harness::database::{Connection, Fate, Lie, Mishap, Replication, Serv
 use stentor_journal::{ErrorKind, Place};
 
 use crate::check::Disruptions;
-use crate::world::{State, World, now};
+use crate::world::{World, WorldState, now};
 
 /// Maximum latencies of a healthy link, in milliseconds. Each run has one of them.
 const LATENCIES_MS: [u64; 3] = [2, 10, 30];
@@ -23,7 +23,7 @@ pub(crate) struct Database {
     pub(crate) service: Service,
     latency_ms: u64,
     links: Vec<Link>,
-    /// Set while the server and the links of [spared](State::spared) hosts must work.
+    /// Set while the server and the links of [spared](WorldState::spared) hosts must work.
     pub(crate) is_calm: bool,
     /// Label of the last journal that has lost confirmed rows.
     pub(crate) lost_label: Option<Bytes>,
@@ -107,8 +107,8 @@ pub(crate) fn connect(world: &World, host: usize, random: &mut Random) -> Option
 }
 
 /// Decides what happens to a call.
-fn fate(state: &mut State, host: usize, random: &mut Random) -> Fate {
-    let State { database: Some(database), reached, .. } = state else { return Fate::default() };
+fn fate(state: &mut WorldState, host: usize, random: &mut Random) -> Fate {
+    let WorldState { database: Some(database), reached, .. } = state else { return Fate::default() };
     let mut fate = Fate {
         there: random.millis(0, database.latency_ms),
         back: random.millis(0, database.latency_ms),
@@ -170,7 +170,7 @@ impl DatabaseFaults {
     }
 
     /// Starts and ends the faults that are due, and checks that the journal isn't marked as lost without a reason.
-    pub(crate) fn step(&mut self, now: Duration, state: &mut State, disruptions: &mut Disruptions) {
+    pub(crate) fn step(&mut self, now: Duration, state: &mut WorldState, disruptions: &mut Disruptions) {
         let Some(mut database) = state.database.take() else { return };
         let is_calm = database.is_calm || self.has_ended;
         let spared = match (self.has_ended, is_calm) {
@@ -203,7 +203,7 @@ impl DatabaseFaults {
         state.database = Some(database);
     }
 
-    fn observe(&mut self, database: &Database, state: &mut State) {
+    fn observe(&mut self, database: &Database, state: &mut WorldState) {
         if let Some(dropped) = self.dropped.take_if(|dropped| dropped.position <= database.end().position) {
             let row = database.service.with_tables(|tables| tables.rows.get(&dropped.position).map(|row| row.place));
             state.reached.journal_rows_replaced += u64::from(row.is_some_and(|place| place != dropped));
@@ -216,7 +216,7 @@ impl DatabaseFaults {
     }
 
     /// Returns the end of the fault.
-    fn begin_server_fault(&mut self, now: Duration, database: &Database, state: &mut State) -> Duration {
+    fn begin_server_fault(&mut self, now: Duration, database: &Database, state: &mut WorldState) -> Duration {
         let fault = match self.random.below(10) {
             0 => ServerFault::Outage(ErrorKind::Unreachable),
             1 => ServerFault::Outage(if self.random.one_in(2) { ErrorKind::ReadOnly } else { ErrorKind::Full }),
@@ -244,7 +244,7 @@ impl DatabaseFaults {
         now: Duration,
         fault: ServerFault,
         database: &mut Database,
-        state: &mut State,
+        state: &mut WorldState,
         disruptions: &mut Disruptions,
     ) {
         let end = database.end();
@@ -286,7 +286,7 @@ impl DatabaseFaults {
         now: Duration,
         spared: &Range<usize>,
         database: &mut Database,
-        state: &mut State,
+        state: &mut WorldState,
     ) -> Option<Duration> {
         let any = self.random.below(database.links.len() as u64) as usize;
         let host = state.leader().filter(|_| self.random.one_in(2)).unwrap_or(any);

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use stentor_mvcc::{LeaseId, LogPosition};
 use stentor_state::{Lease, View};
 
-use crate::world::State;
+use crate::world::WorldState;
 
 /// A running member.
 struct Running {
@@ -29,7 +29,7 @@ struct StoreContent<T> {
 }
 
 /// Lists what still differs between the members. Empty once they agree.
-pub(crate) fn unconverged(state: &State) -> Vec<String> {
+pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
     let nodes = state.members();
     let running = nodes.map(|node| {
         let view = node.view();
@@ -93,19 +93,19 @@ fn unconverged_members(running: &[Running]) -> Vec<String> {
 }
 
 /// Number of terms so far.
-pub(crate) fn terms(state: &State) -> u64 {
+pub(crate) fn terms(state: &WorldState) -> u64 {
     state.members().map(|node| node.leadership.term()).max().unwrap_or_default()
 }
 
 /// Lists raised alarms. There should be none.
-pub(crate) fn alarms(state: &State) -> Vec<String> {
+pub(crate) fn alarms(state: &WorldState) -> Vec<String> {
     let nodes = state.members();
     let raised = nodes.flat_map(|node| node.view().all_alarms().collect::<Vec<_>>());
     raised.map(|alarm| format!("the alarm {alarm:?} is raised")).collect()
 }
 
 /// Lists differences between members that have applied the same entries.
-pub(crate) fn differences(state: &State) -> Vec<String> {
+pub(crate) fn differences(state: &WorldState) -> Vec<String> {
     let content = |view: &View| {
         let hash = view.hash_history(0).map_err(|error| error.to_string())?;
         let members: Vec<_> = view.members().iter().cloned().collect();

@@ -24,7 +24,7 @@ use crate::faults::{self, Crash};
 use crate::harm::{self, Harm, Part};
 use crate::member;
 use crate::restore::Backup;
-use crate::world::{Role, State, World};
+use crate::world::{Role, World, WorldState};
 
 /// Interval at which a step that waits checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -159,7 +159,7 @@ impl Incidents {
         Ok(())
     }
 
-    fn begin_or_end(&mut self, now: Duration, state: &mut State, disruptions: &mut Disruptions) {
+    fn begin_or_end(&mut self, now: Duration, state: &mut WorldState, disruptions: &mut Disruptions) {
         if let Some(begun) = self.begun.take() {
             disruptions.faults.push((begun, now));
             state.has_incident = false;
@@ -175,7 +175,7 @@ impl Incidents {
         }
     }
 
-    fn plan(&mut self, now: Duration, state: &mut State) -> Option<Vec<Step>> {
+    fn plan(&mut self, now: Duration, state: &mut WorldState) -> Option<Vec<Step>> {
         if state.database.is_some() {
             return Some(self.plan_on_journal(state));
         }
@@ -202,7 +202,7 @@ impl Incidents {
         Step::Pause(self.random.millis(low, high))
     }
 
-    fn plan_damage(&mut self, now: Duration, mut voters: Vec<usize>, state: &mut State) -> Vec<Step> {
+    fn plan_damage(&mut self, now: Duration, mut voters: Vec<usize>, state: &mut WorldState) -> Vec<Step> {
         let minority = (voters.len() - 1) / 2;
         // The members that will lag are the last ones, so the leader must not be there.
         if let Some(leader) = voters.iter().position(|host| state.leader() == Some(*host)) {
@@ -242,7 +242,7 @@ impl Incidents {
     }
 
     /// Restores all members: at once, or one by one while the others are still running.
-    fn plan_restore(&mut self, state: &mut State) -> Vec<Step> {
+    fn plan_restore(&mut self, state: &mut WorldState) -> Vec<Step> {
         let mut members: Vec<_> = (0..state.settings.members).collect();
         self.random.shuffle(&mut members);
         let added = (members.len()..state.hosts.len()).filter(|host| state.relay(*host).is_none());
@@ -262,7 +262,7 @@ impl Incidents {
     }
 
     /// Makes one member a cluster of its own. The others may continue for a while, or for good.
-    fn plan_fork(&mut self, voters: &[usize], state: &mut State) -> Option<Vec<Step>> {
+    fn plan_fork(&mut self, voters: &[usize], state: &mut WorldState) -> Option<Vec<Step>> {
         let host = *voters.first()?;
         // The member may miss acknowledged writes.
         let mut steps = vec![Step::Kill(host), self.pause(0, 1_000), Step::Force(host)];
@@ -394,7 +394,7 @@ impl Incidents {
         Ok(true)
     }
 
-    fn harm(&mut self, state: &mut State, host: usize, harm: Harm) -> turmoil::Result {
+    fn harm(&mut self, state: &mut WorldState, host: usize, harm: Harm) -> turmoil::Result {
         let harm = if harm.needs_note() && state.hosts[host].has_lost_power { Harm::FlipLog } else { harm };
         let other = match harm {
             Harm::Older(_) => self.copies[host].clone(),
@@ -420,7 +420,7 @@ impl Incidents {
     }
 
     /// An older copy of a whole directory looks like a member that lags. Only a member that remembers more reveals it.
-    fn roll_back(&mut self, state: &mut State, host: usize) -> turmoil::Result<bool> {
+    fn roll_back(&mut self, state: &mut WorldState, host: usize) -> turmoil::Result<bool> {
         let disks = &state.hosts[host].disks;
         let starts = state.hosts[host].starts;
         let (promised, starts_then) = match self.promised {
@@ -444,7 +444,7 @@ impl Incidents {
         self.harm(state, host, Harm::Older(Part::Directory)).map(|()| true)
     }
 
-    fn choose_backup(&mut self, state: &mut State) -> turmoil::Result {
+    fn choose_backup(&mut self, state: &mut WorldState) -> turmoil::Result {
         let again = self.chosen.take().filter(|_| self.random.one_in(3));
         let other = self.random.pick(&self.backups).ok_or("no backup")?.clone();
         let (backup, names_members) = again.unwrap_or((other, self.random.one_in(2)));
@@ -459,7 +459,7 @@ impl Incidents {
 }
 
 /// Returns what `stentorctl snapshot restore` requests: without flags, or with `--initial-cluster` for a host.
-fn restore_request(state: &State, for_host: Option<usize>) -> Restore {
+fn restore_request(state: &WorldState, for_host: Option<usize>) -> Restore {
     let request = Restore { bump_by_time: true, ..Restore::default() };
     let Some(host) = for_host else { return request };
     let record =

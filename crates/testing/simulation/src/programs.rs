@@ -12,7 +12,7 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
 use crate::calls::{Calls, answer, in_time};
-use crate::world::{State, World};
+use crate::world::{World, WorldState};
 
 /// Runs a program until the run closes.
 pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: Workload, mut random: Random) {
@@ -59,7 +59,7 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
 }
 
 /// Checks that a serializable read from the copy of a relay sees what the program has `written` through that relay.
-fn check_own_writes(state: &mut State, host: usize, request: &ClientRequest, revision: i64, written: &mut i64) {
+fn check_own_writes(state: &mut WorldState, host: usize, request: &ClientRequest, revision: i64, written: &mut i64) {
     let Some(prefix) = state.relay(host).map(|relay| relay.prefix) else { return };
     state.reached.relay_prefix_answers += u64::from(!prefix.is_empty());
     match request {

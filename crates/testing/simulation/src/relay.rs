@@ -19,7 +19,7 @@ use turmoil::net::TcpStream;
 
 use crate::member::{self, Network};
 use crate::replica::ReplicaChecker;
-use crate::world::{Role, State, World, now};
+use crate::world::{Role, World, WorldState, now};
 
 /// Number of relays on each of the two levels.
 pub(crate) const PER_LEVEL: usize = 2;
@@ -129,7 +129,7 @@ fn client(endpoints: &[String], seed: u64) -> ClientBuilder {
         .connector(|endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await })
 }
 
-impl State {
+impl WorldState {
     fn relay_is_ready(&mut self, number: usize, node: &Arc<Node>, had_copy: bool, lists: u64) {
         self.trace_event(now(), format_args!("m{number} is ready at revision {}", node.view().revision()));
         self.reached.relay_restarts_with_copy += u64::from(had_copy);
@@ -162,7 +162,7 @@ impl State {
 }
 
 /// Lists the relays that differ from the cluster: in their id, revision or keys, or by history that it has compacted.
-pub(crate) fn unconverged(state: &State) -> Vec<String> {
+pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
     let Some(member) = state.members().next() else { return Vec::new() };
     let mut unconverged = Vec::new();
     for (number, host) in state.hosts.iter().enumerate() {

@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_state::{Store, View};
 
-use crate::world::{State, World, now};
+use crate::world::{World, WorldState, now};
 
 /// Follows the store of one process. A relay is followed from its promotion on.
 pub(crate) struct ReplicaChecker {
@@ -27,11 +27,11 @@ impl ReplicaChecker {
         let last = AtomicI64::new(store.view().revision().get());
         let checker = Arc::new(ReplicaChecker { world: world.clone(), number, store: Arc::downgrade(store), last });
         store.observe(&checker);
-        checker.check(State::check_start);
+        checker.check(WorldState::check_start);
         checker
     }
 
-    fn check(&self, check: impl FnOnce(&mut State, &View) -> Result<(), String>) {
+    fn check(&self, check: impl FnOnce(&mut WorldState, &View) -> Result<(), String>) {
         let Some(store) = self.store.upgrade() else { return };
         let view = store.view();
         let mut state = self.world.lock();
@@ -67,7 +67,7 @@ impl Observer for ReplicaChecker {
     }
 }
 
-impl State {
+impl WorldState {
     /// Records the entries that were committed before a crash, and applied during startup.
     fn check_start(&mut self, view: &View) -> Result<(), String> {
         let published = self.lineages.of(view.revision().get()).revision;

@@ -20,7 +20,7 @@ use turmoil::Sim;
 
 use crate::calls::{Calls, answer};
 use crate::run::{Outcome, step};
-use crate::world::{Host, Settings, State, World};
+use crate::world::{Host, Settings, World, WorldState};
 use crate::{ending, faults, harm, member};
 
 /// Simulated time of a step.
@@ -289,7 +289,7 @@ impl Run {
             .try_for_each(|_| step(&mut self.sim, &self.world))
     }
 
-    fn until(&mut self, failure: &str, is_done: impl Fn(&State, &Keys) -> bool) -> Result<(), String> {
+    fn until(&mut self, failure: &str, is_done: impl Fn(&WorldState, &Keys) -> bool) -> Result<(), String> {
         let deadline = self.sim.elapsed() + RECOVERY_TIME;
         while !is_done(&self.world.lock(), &self.keys.borrow()) {
             if self.sim.elapsed() >= deadline {
@@ -305,7 +305,7 @@ impl Run {
     }
 }
 
-fn lineage(state: &State) -> Option<u64> {
+fn lineage(state: &WorldState) -> Option<u64> {
     state.members().next().map(|node| node.view().lineage().id)
 }
 

@@ -29,10 +29,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A handle to the shared state. All hosts run on one thread.
 #[derive(Clone)]
-pub(crate) struct World(Arc<Mutex<State>>);
+pub(crate) struct World(Arc<Mutex<WorldState>>);
 
 /// The shared state of a run.
-pub(crate) struct State {
+pub(crate) struct WorldState {
     pub(crate) lineages: Lineages,
     /// First revision of the lineage that the operator wants. Later ones are stray: they run next to it.
     pub(crate) in_use: i64,
@@ -176,7 +176,7 @@ impl World {
             role: if number < settings.members { Role::Initial } else { Role::Empty },
             ..Host::default()
         };
-        World(Arc::new(Mutex::new(State {
+        World(Arc::new(Mutex::new(WorldState {
             lineages: Lineages::default(),
             in_use: 1,
             next_lineage: None,
@@ -207,7 +207,7 @@ impl World {
         })))
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, WorldState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -216,7 +216,7 @@ impl World {
     }
 }
 
-impl State {
+impl WorldState {
     /// Returns the log of the lineage in use.
     pub(crate) fn log(&self) -> &Log {
         self.lineages.of(self.in_use)

@@ -110,13 +110,13 @@ pub(crate) struct Streams {
 
 struct Stream {
     sender: SendStream<Bytes>,
-    state: Rc<State>,
+    state: Rc<StreamState>,
     reader: JoinHandle<()>,
 }
 
 /// What a stream shares with the task that reads it.
 #[derive(Default)]
-struct State {
+struct StreamState {
     /// Last revision of each watcher, in the order of their ids.
     watchers: RefCell<Vec<i64>>,
     /// Id of the first watcher. kine numbers the watchers of all its streams together.
@@ -158,7 +158,7 @@ impl Streams {
     pub(crate) async fn add(&mut self, count: usize) -> Result<()> {
         for connection in self.connections.iter().cycle().skip(self.streams.len()).take(count) {
             let (response, sender) = connection.method("Watch/Watch")?.open().await?;
-            let state = Rc::new(State::default());
+            let state = Rc::new(StreamState::default());
             let seen = Rc::clone(&self.seen);
             let its_state = Rc::clone(&state);
             let reader = tokio::task::spawn_local(async move {
@@ -289,7 +289,7 @@ async fn send(stream: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<()> {
     Ok(())
 }
 
-impl State {
+impl StreamState {
     /// Reads the stream until it fails.
     async fn read(&self, response: ResponseFuture, seen: &RefCell<Seen>) -> Result<()> {
         let mut body = Body::accept(response).await?;

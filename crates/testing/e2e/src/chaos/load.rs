@@ -40,7 +40,7 @@ pub(super) struct Shared {
     pub(super) members: Vec<Client>,
     /// True if the programs call relays, whose source may be etcd.
     has_relays: bool,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<Observations>,
     pub(super) reached: Reached,
     /// The next revision expected by each member's watcher.
     pub(super) next: Vec<AtomicI64>,
@@ -50,7 +50,7 @@ pub(super) struct Shared {
 
 /// Requests and their answers.
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct Observations {
     pub(super) log: Log,
     pub(super) history: History,
     pub(super) records: Vec<Record>,
@@ -101,7 +101,7 @@ pub(super) fn start_through(relays: &[Client], members: &[Client], log: Log, see
         members: members.to_vec(),
         has_relays,
         next: members.iter().map(|_| AtomicI64::new(log.revision + 1)).collect(),
-        state: Mutex::new(State { log, ..State::default() }),
+        state: Mutex::new(Observations { log, ..Observations::default() }),
         reached: Reached::default(),
         over: AtomicBool::new(false),
         begun: Instant::now(),
@@ -179,7 +179,7 @@ async fn revision_of(clients: &[Client]) -> Result<i64> {
 }
 
 impl Shared {
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Observations> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

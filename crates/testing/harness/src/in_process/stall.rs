@@ -9,10 +9,10 @@ use super::TIMEOUT;
 
 /// Switch that makes syncs stall. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Stall(Arc<(Mutex<State>, Condvar)>);
+pub struct Stall(Arc<(Mutex<Syncs>, Condvar)>);
 
 #[derive(Debug, Default)]
-struct State {
+struct Syncs {
     stalls: bool,
     waiting: usize,
 }

@@ -17,10 +17,10 @@ pub use stentor_testkit::link::{Link, Mode, Stream};
 /// A link carries the connections that one member opens to another. Members send only on connections that they have
 /// opened, so each direction can fail on its own.
 #[derive(Clone, Debug, Default)]
-pub struct Network(Arc<Mutex<State>>);
+pub struct Network(Arc<Mutex<Topology>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct Topology {
     /// Links by sender and receiver.
     links: BTreeMap<(usize, usize), Link>,
     /// Process ids by member.

@@ -9,7 +9,7 @@ use stentor_harness::database::{Replication, Tables};
 use super::{Incidents, Step, Theme};
 use crate::check::Disruptions;
 use crate::harm::{Harm, Part};
-use crate::world::State;
+use crate::world::WorldState;
 
 /// Time in which the faults of a spared host end.
 const SPARE_TIME: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ pub(super) struct Loss {
 }
 
 impl Incidents {
-    pub(super) fn plan_on_journal(&mut self, state: &mut State) -> Vec<Step> {
+    pub(super) fn plan_on_journal(&mut self, state: &mut WorldState) -> Vec<Step> {
         let hosts = state.hosts.len();
         let host = self.random.below(hosts as u64) as usize;
         if self.theme == Theme::Recovery && !self.random.one_in(4) {
@@ -73,7 +73,7 @@ impl Incidents {
     ///
     /// A loss can be noticed only by a member that has applied one of the rows, and that reaches the database before the
     /// others stop waiting for it. So the witness has no faults until then. The others do, unless they are stopped.
-    fn plan_loss(&mut self, witness: usize, state: &mut State) -> Vec<Step> {
+    fn plan_loss(&mut self, witness: usize, state: &mut WorldState) -> Vec<Step> {
         use LossStep::{Accept, AwaitMark, AwaitWrite, Begin, Calm, Lose};
         let all = 0..state.hosts.len();
         let keeps_running = self.random.below(5) < 3;
@@ -111,7 +111,7 @@ impl Incidents {
         &mut self,
         step: LossStep,
         now: Duration,
-        state: &mut State,
+        state: &mut WorldState,
         disruptions: &mut Disruptions,
     ) -> Option<()> {
         let revision = state.log().revision;

@@ -18,7 +18,7 @@ fn events(id: i64, kind: EventType, revisions: &[i64]) -> WatchResponse {
 /// Lets responses arrive at time 100, on a stream with two watchers and a progress request from time 10.
 fn seen(responses: &[WatchResponse]) -> Result<Seen> {
     let mut seen = Seen { timed: true, ..Seen::default() };
-    let state = State::default();
+    let state = StreamState::default();
     state.progress_requests.borrow_mut().push(10);
     for response in [0, 1].map(|id| WatchResponse { created: true, ..progress(id, 1) }).iter().chain(responses) {
         state.check(&response.encode_to_vec(), 100, &mut seen)?;
