@@ -83,7 +83,8 @@
 //!
 //! # #[cfg(feature = "json")]
 //! # async fn example(client: stentor_client::Client) -> Result<()> {
-//! let (sites, routes) = (client.json::<Site>("/sites/"), client.json::<String>("/routes/"));
+//! let sites = client.json::<Site>("/sites/");
+//! let routes = client.json::<String>("/routes/");
 //! sites
 //!     .controller()
 //!     .while_leading(&client.election("/leader/routes"))
@@ -143,7 +144,8 @@
 //! # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
 //! use stentor_client::controller::{Next, RunResult};
 //!
-//! let (jobs, users) = (client.json::<String>("/jobs/"), client.json::<String>("/users/"));
+//! let jobs = client.json::<String>("/jobs/");
+//! let users = client.json::<String>("/users/");
 //! let campaign = client.election("/leader/all").campaign("10.0.0.1:80");
 //! let work = campaign.lead(async |_leadership| {
 //!     let jobs = jobs.controller().run(async |_job, _| RunResult::Ok(Next::on_change()));

@@ -120,7 +120,8 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
     /// use stentor_client::controller::Next;
     ///
-    /// let (limits, copies) = (client.json::<u32>("/limits/"), client.json::<u32>("/copies/"));
+    /// let limits = client.json::<u32>("/limits/");
+    /// let copies = client.json::<u32>("/copies/");
     /// let controller = limits.controller().run(async move |limit, _| -> stentor_client::Result<Next> {
     ///     copies.put(limit.key(), limit.value()).await?;
     ///     Ok(Next::on_change())

@@ -6,7 +6,8 @@
 //! use stentor_client::KeyRange;
 //! use stentor_client::history::Moment;
 //!
-//! let (history, app) = (client.history(), KeyRange::prefix("/app/"));
+//! let history = client.history();
+//! let app = KeyRange::prefix("/app/");
 //! let before = history.resolve(Moment::Ago(Duration::from_secs(600))).await?;
 //!
 //! // What has changed in the last ten minutes?

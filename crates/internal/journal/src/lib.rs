@@ -14,10 +14,12 @@
 //! let label = Label { cluster_id: 7, generation: 1, is_restored: false, reopening: 0 };
 //! database.create(label.to_bytes()).await?;
 //!
-//! let (election_timeout, heartbeat) = (Duration::from_secs(1), Duration::from_millis(100));
+//! let election_timeout = Duration::from_secs(1);
+//! let heartbeat = Duration::from_millis(100);
 //! let mut protocol = Protocol::new(Options { member: 1, election_timeout, heartbeat }, label, Cursor::default());
 //! protocol.propose("hello".into());
-//! let (now, mut applied) = (Duration::ZERO, Vec::new());
+//! let now = Duration::ZERO;
+//! let mut applied = Vec::new();
 //! while !protocol.is_idle() {
 //!     let reply = database.exchange(protocol.begin(now, "".into())).await?;
 //!     applied.extend(protocol.finish(now, reply)?.rows.into_iter().flat_map(|row| row.entries));

@@ -48,7 +48,8 @@ pub struct Restored {
 /// use stentor_mvcc::{Store, engine::memory};
 /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
 /// let mut snapshot = store.snapshot("example 1.0")?;
-/// let (mut bytes, mut trailer) = (Vec::new(), Trailer::default());
+/// let mut bytes = Vec::new();
+/// let mut trailer = Trailer::default();
 /// while let Some(chunk) = snapshot.next_chunk(32 << 10)? {
 ///     trailer.update(&chunk);
 ///     bytes.extend_from_slice(&chunk);
