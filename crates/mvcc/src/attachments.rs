@@ -99,11 +99,6 @@ impl Attachments {
         self.by_lease.get(&lease)?.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next()
     }
 
-    /// Returns the last key attached to a lease, in their order.
-    pub fn last_key_of(&self, lease: LeaseId) -> Option<&Bytes> {
-        self.by_lease.get(&lease)?.last()
-    }
-
     /// Iterates over all attached keys, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, LeaseId)> {
         self.by_key.iter().map(|(key, id)| (key, *id))
@@ -163,7 +158,6 @@ mod tests {
         assert_eq!(attachments.keys_of(one).count(), 0);
         assert_eq!(attachments.lease_of(b"k"), Some(two));
         assert!(attachments.keys_of(two).eq(["k"]));
-        assert_eq!((attachments.last_key_of(two), attachments.last_key_of(one)), (Some(&"k".into()), None));
         attachments.attach(b"k", None).unwrap();
         assert_eq!((attachments.lease_of(b"k"), attachments.keys_of(two).count()), (None, 0));
         assert!(attachments.by_lease.is_empty(), "leases without keys take no memory");

@@ -15,7 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use crate::storagepb::log_entry::Op;
-use crate::storagepb::{LogEntry, auth_change, member_change, promotion_step};
+use crate::storagepb::{LogEntry, auth_change, member_change};
 
 /// Version of the format.
 const VERSION: u8 = 1;
@@ -91,7 +91,6 @@ pub fn decode(rest: Bytes) -> Result<LogEntry, LogEntryError> {
 pub fn introduced_in(op: &Op) -> Option<u32> {
     use auth_change::Change as Auth;
     use member_change::Change as Member;
-    use promotion_step::Step;
 
     // No wildcards, so that a new kind doesn't compile until it has a version.
     Some(match op {
@@ -130,10 +129,6 @@ pub fn introduced_in(op: &Op) -> Option<u32> {
             | Auth::RoleRevokePermission(_)
             | Auth::Login(_) => 1,
         },
-        Op::Promotion(promotion) => match promotion.step.as_ref()? {
-            Step::Begin(_) | Step::Complete(_) | Step::Abort(_) | Step::Resume(_) | Step::Discard(_) => 1,
-            Step::Release(_) | Step::Detach(_) => 1,
-        },
     })
 }
 
@@ -162,7 +157,7 @@ mod tests {
         assert_eq!(split(Bytes::from_static(&[2, 1])), Err(LogEntryError::TooNew(2)));
         // prost decodes an unknown operation as an empty message.
         assert_eq!(decode(Bytes::new()), Err(LogEntryError::UnknownKind));
-        for op in [Op::Member(Default::default()), Op::Auth(Default::default()), Op::Promotion(Default::default())] {
+        for op in [Op::Member(Default::default()), Op::Auth(Default::default())] {
             let entry = LogEntry { op: Some(op), ..LogEntry::default() };
             assert_eq!(decode(entry.encode_to_vec().into()), Err(LogEntryError::UnknownKind));
         }

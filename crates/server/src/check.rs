@@ -187,6 +187,6 @@ fn source(config: &Config) -> Checked {
     // The runtime never runs, so the client doesn't connect.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _entered = runtime.enter();
-    relay::source(config, settings)?;
+    relay::source(settings)?;
     Ok(())
 }

@@ -6,7 +6,7 @@
 mod aside;
 mod cache;
 mod contents;
-pub(crate) mod copy;
+mod copy;
 mod error;
 mod history;
 mod member_file;
@@ -38,6 +38,7 @@ use tracing::{info, warn};
 
 pub(crate) use self::cache::Cache;
 pub(crate) use self::contents::Contents;
+pub(crate) use self::copy::CopyDir;
 pub(crate) use self::error::{DataDirError, Fault};
 pub(crate) use self::member_file::Ownership;
 use self::member_file::{Found, Id, MemberFile};

@@ -64,8 +64,8 @@ impl Instance {
 
     /// Adapts the member, for example with [`Member::with_requests`]. This affects only later listeners.
     #[must_use]
-    pub fn map(self, adapt: impl FnOnce(Member, &Metrics) -> Member) -> Instance {
-        Instance { member: adapt(self.member, &self.metrics), ..self }
+    pub fn map(self, adapt: impl FnOnce(Member) -> Member) -> Instance {
+        Instance { member: adapt(self.member), ..self }
     }
 
     /// Records the calls of clients on later listeners.

@@ -332,7 +332,6 @@ impl Probe for MemberProbe {
 
     fn measure(&self) {
         self.node.measure();
-        self.metrics.relay.inherited_leases.set(self.node.view().leases().inherited().len() as i64);
         self.metrics.set_watchers(&self.hub.gauges());
         self.metrics.count_watching(&self.hub);
     }

@@ -1,19 +1,16 @@
 //! Runs a member as a relay. Its services need no part of this: [`attach`] wraps them.
 
-use std::pin::pin;
 use std::time::Duration;
 
-use stentor_client::{Client, ClientBuilder, Secret};
-use stentor_node::Node;
-use stentor_proto::relaypb::status_response::State;
-use stentor_proto::storagepb::promotion_record::Phase;
+use stentor_client::{Client, Secret};
 use stentor_relay::requests::Requests;
-use stentor_relay::{CopyError, PromotionSettings, Relay, Source, client_name};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use stentor_relay::{Relay, Source};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use crate::config::{Config, RelayConfig};
+use crate::config::RelayConfig;
+#[cfg(feature = "rocksdb")]
+use crate::data_dir::CopyDir;
 use crate::instance::Instance;
 use crate::member::Member;
 use crate::server::Failure;
@@ -21,100 +18,68 @@ use crate::server::Failure;
 /// Delay before the source is asked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Creates the client for the source. It connects when it is used.
-pub(crate) fn source(config: &Config, relay: &RelayConfig) -> Result<Source, stentor_client::Error> {
-    let name = client_name(config.node.advertise_client_urls.first().map_or("", |url| url.as_str()));
-    let source = Source::new(client(relay, &relay.source).name(name).build()?).with_directory(relay.directory.clone());
-    Ok(source.with_prefix(relay.prefix.clone()).keep_diverged_copy(relay.keeps_diverged_copy))
+/// The place of a relay's copy, which outlasts the runs of its member.
+pub(crate) struct Place {
+    /// `None` if the copy is in memory.
+    #[cfg(feature = "rocksdb")]
+    directory: Option<CopyDir>,
+    was_damaged: bool,
 }
 
-/// Logs a warning if clients without a certificate can use the relay's certificate for the source.
-fn warn_if_exposed(config: &Config, relay: &RelayConfig) {
-    let verifies_clients = config.client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
-    for url in config.listen_client_urls.iter().filter(|url| !url.is_loopback() && url.socket().is_none()) {
-        if relay.identity.is_some() && !(url.is_secure() && verifies_clients) {
-            warn!(
-                url = url.as_str(),
-                "clients without a certificate reach the source with --source-cert-file: use https:// with \
-                 --trusted-ca-file and --client-cert-auth"
+impl Place {
+    #[cfg_attr(not(feature = "rocksdb"), expect(unused_variables))]
+    pub(crate) fn lock(relay: &RelayConfig) -> Result<Place, Failure> {
+        Ok(Place {
+            #[cfg(feature = "rocksdb")]
+            directory: relay.directory.as_ref().map(|path| CopyDir::lock(path, &relay.prefix)).transpose()?,
+            was_damaged: false,
+        })
+    }
+
+    /// Deletes the copy if a new one helps against the failure that has ended a run. Returns any other failure.
+    pub(crate) fn discard(&mut self, failure: Failure) -> Result<(), Failure> {
+        if !failure.is_damage() && !matches!(&failure, Failure::Copy(error) if error.needs_new_copy()) {
+            return Err(failure);
+        }
+        #[cfg(feature = "rocksdb")]
+        self.directory.iter().try_for_each(CopyDir::remove)?;
+        // Otherwise a failing disk would make the source list all of its keys again and again.
+        if failure.is_damage() && std::mem::replace(&mut self.was_damaged, true) {
+            return Err(
+                failure.unrepaired("this is the second damaged copy: check the disk and the memory of this machine")
             );
         }
+        warn!(error = %failure, "starting again with an empty store");
+        Ok(())
     }
 }
 
 /// Makes a member a relay of `source`.
-pub(crate) fn attach(instance: Instance, source: Source, config: &Config, relay: &RelayConfig) -> Instance {
-    warn_if_exposed(config, relay);
-    let relay = relay.clone();
-    let settings = PromotionSettings {
-        directory: relay.directory.clone(),
-        client: Box::new(move |endpoint| client(&relay, &[endpoint.to_owned()])),
-    };
+pub(crate) fn attach(instance: Instance, source: Source) -> Instance {
     let relay = Relay::new(instance.member.node.clone(), source, instance.metrics.relay.clone());
-    instance.map(|member, _| member.with_requests(&Requests::new(relay).with_promotion(settings)))
+    instance.map(|member| member.with_requests(&Requests::new(relay)))
 }
 
-/// Starts to copy the changes of the source, if there is one.
-pub(crate) fn start_copying(member: &Member) -> JoinSet<CopyError> {
-    member.requests.iter().map(|requests| requests.relay().clone().run()).collect()
-}
-
-/// Waits until the relay can't continue its copy. Never returns if there is no relay.
-pub(crate) async fn copying_ended(copying: &mut JoinSet<CopyError>, member: &Member) -> Failure {
-    match copying.join_next().await {
-        // A member that removed its log would forget its votes.
-        Some(Ok(error)) if error.needs_new_copy() && member.node.view().members().iter().count() > 1 => match error {
-            CopyError::Unverifiable => Failure::UnverifiableCluster,
-            error => Failure::OutdatedCluster(error),
-        },
-        Some(Ok(error)) => error.into(),
-        Some(Err(_)) => Failure::Panicked,
-        None => std::future::pending().await,
-    }
-}
-
-/// Returns the failure to act on, once the member has stopped and no promotion can begin any more.
-pub(crate) fn after_stop(node: &Node, failure: Failure) -> Failure {
-    match failure {
-        // Unlike a discarded copy, this one could be promoted until now.
-        Failure::Copy(CopyError::Unverifiable) if node.promotion.state().phase() != Phase::Relaying => {
-            Failure::PromotedMeanwhile
-        }
-        failure => failure,
-    }
+/// Copies the changes of the source, and returns when that can't continue. Never returns if the member is no relay.
+pub(crate) async fn copy(member: &Member) -> Failure {
+    let Some(requests) = &member.requests else { return std::future::pending().await };
+    let copying = AbortOnDropHandle::new(tokio::spawn(requests.relay().clone().run()));
+    copying.await.map_or(Failure::Panicked, Failure::from)
 }
 
 /// Waits until a member that has caught up with its own log may serve clients. Cancel safe.
-pub(crate) async fn ready(member: &Member, patience: Duration) -> Result<(), Failure> {
+pub(crate) async fn ready(member: &Member) -> Result<(), Failure> {
     match &member.requests {
-        Some(requests) => copy_ready(requests, patience).await,
-        // Checked only now, since the log may have contained a promotion.
+        Some(requests) => requests.ready().await,
         None if member.node.view().is_relay() => return Err(Failure::IsCopy),
-        None if member.node.view().leases().inherited().len() > 0 => warn!(
-            "leases inherited by the promotion don't expire until a member with --source sees them expire there: \
-             once the source has stopped for good, run `stentorctl relay detach`"
-        ),
         None => {}
     }
     Ok(())
 }
 
-/// Waits until a relay can serve clients. If it has a copy but no source, that is the case after `patience`: it
-/// still refuses reads, but can be inspected and promoted. Cancel safe.
-async fn copy_ready(requests: &Requests, patience: Duration) {
-    let relay = requests.relay();
-    let mut ready = pin!(requests.ready());
-    while timeout(patience.max(RETRY_DELAY), &mut ready).await.is_err() {
-        if !matches!(relay.state(), State::Starting | State::Verifying) && relay.node().view().compacted().is_some() {
-            warn!("can't reach the source: calls fail until it answers or this relay is promoted");
-            return;
-        }
-    }
-}
-
-/// Returns the settings for connections to some endpoints of the source.
-fn client(relay: &RelayConfig, endpoints: &[String]) -> ClientBuilder {
-    let mut builder = Client::builder(endpoints).name("stentor-relay");
+/// Creates the client for the source. It connects when it is used.
+pub(crate) fn source(relay: &RelayConfig) -> Result<Source, stentor_client::Error> {
+    let mut builder = Client::builder(&relay.source).name("stentor-relay");
     // Without the feature, the configuration refuses these endpoints.
     #[cfg(feature = "tls")]
     if relay.source.iter().any(|endpoint| endpoint.starts_with("https://")) {
@@ -138,7 +103,7 @@ fn client(relay: &RelayConfig, endpoints: &[String]) -> ClientBuilder {
             }
         });
     }
-    builder
+    Ok(Source::new(builder.build()?).with_directory(relay.directory.clone()).with_prefix(relay.prefix.clone()))
 }
 
 /// Returns the id of the source. Waits until it answers.

@@ -12,10 +12,8 @@ use stentor_proto::etcdserverpb::lease_server::LeaseServer;
 use stentor_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use stentor_proto::historypb::history_server::HistoryServer;
 use stentor_proto::introspectionpb::introspection_server::IntrospectionServer;
-use stentor_proto::relaypb::relay_server::RelayServer;
 use stentor_proto::v3electionpb::election_server::ElectionServer;
 use stentor_proto::v3lockpb::lock_server::LockServer;
-use stentor_relay::RelayService;
 use stentor_watch::Hub;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -66,14 +64,12 @@ pub(crate) fn routes(
         maintenance: node.maintenance.clone(),
         snapshot_sent_unix_ms: diagnostics.snapshot_sent_unix_ms.clone(),
     };
-    let relay = RelayService::new(node, hub.clone());
     let history = HistoryService { local: local(), reads: reads(), history: node.history.clone() };
     let introspection = IntrospectionService::new(node, hub, diagnostics);
     let lease = LeaseService { local: local(), reads: reads(), leases: node.leases.clone(), stop: stop.clone() };
     let cluster = ClusterService { local: local(), reads: reads(), membership: node.membership.clone() };
     let auth = AuthService { local: local(), reads: reads(), accounts: node.accounts.clone() };
     let routes = Routes::new(health)
-        .add_service(limited!(RelayServer, relay))
         .add_service(limited!(IntrospectionServer, introspection))
         .add_service(limited!(HistoryServer, history))
         .add_service(limited!(LeaseServer, lease))
@@ -115,7 +111,8 @@ mod tests {
             headers.get("grpc-status").is_none_or(|status| status != "12") || headers.contains_key("grpc-message")
         };
         assert!(!is_routed("/etcdserverpb.KV/Unknown").await);
-        for method in METHODS {
+        // A relay adds its own service.
+        for method in METHODS.iter().filter(|method| method.name != "RelayStatus") {
             assert!(is_routed(method.path).await, "{} has no route", method.path);
         }
         instance.stop_within(std::time::Duration::ZERO).await;

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use stentor_client::raw::{Client, Error};
 use stentor_proto::etcdserverpb::{Member, MemberListRequest, RangeRequest, StatusRequest};
 use stentor_proto::introspectionpb::{MemberProgress, ReplicationRequest};
-use stentor_proto::relaypb::status_response::State;
 use stentor_proto::{EtcdError, relaypb};
 use tokio::time::timeout;
 
@@ -93,9 +92,7 @@ async fn explain(client: &Client) -> Option<String> {
         }
         Ok(Err(_)) => return None,
     };
-    if let Ok(Ok(relay)) = relay
-        && relay.state() != State::Promoted
-    {
+    if let Ok(Ok(relay)) = relay {
         let state = relay.state().as_str_name().to_lowercase();
         let source = relay.source.join(",");
         return Some(format!("it is a relay in the state {state}, and needs an answer from its source {source}"));

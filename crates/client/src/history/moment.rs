@@ -30,7 +30,7 @@ pub struct Stamp {
     /// Its time, or `None` if that is unknown, as for history that was imported from etcd.
     pub time: Option<SystemTime>,
     /// False if the revision was found by time, and another one may have been the newest then. This happens if the
-    /// servers' clocks have jumped or disagree, and for times before a restore or a promotion.
+    /// servers' clocks have jumped or disagree, and for times before a restore.
     pub is_reliable: bool,
 }
 

@@ -3,7 +3,7 @@ use tonic::transport::Channel;
 
 use crate::Endpoint;
 use crate::fault::Fault;
-use crate::transport::{Connection, Pool, Purpose, Unary};
+use crate::transport::{Connection, Pool, Purpose};
 
 /// A gRPC connection to a healthy endpoint, for proxies that forward calls with the credentials of their callers.
 ///
@@ -25,14 +25,6 @@ impl crate::Client {
             let connection = pool.connection(purpose, None).await;
             PooledChannel { channel: connection.channel.clone(), connection, pool }
         })
-    }
-
-    /// Sends a request that changes nothing to any healthy member, for proxies that answer in its place. Cancel safe.
-    ///
-    /// # Errors
-    /// Returns the errors of a read.
-    pub async fn pooled_read<Q: Unary>(&self, request: Q) -> crate::Result<Q::Answer> {
-        self.read(request).await
     }
 }
 

@@ -106,10 +106,6 @@ methods! {
         Replication(ReplicationRequest) -> ReplicationResponse;
         Diagnostics(DiagnosticsRequest) -> DiagnosticsResponse;
     }
-    "stentor.relay.v1.Relay" in relaypb {
-        RelayPromote(PromoteRequest) -> PromoteResponse;
-        RelayDetach(DetachRequest) -> DetachResponse;
-    }
 }
 
 #[cfg(test)]

@@ -2,13 +2,12 @@
 //! clients may have to authenticate.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::WeakShared;
 use http::{Extensions, HeaderMap, HeaderName};
 use parking_lot::Mutex;
-use stentor_node::{Accounts, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
+use stentor_node::{Accounts, FAILOVER_TIME, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Access, Learner, MethodKind, methods};
 use stentor_state::Caller;
@@ -31,9 +30,6 @@ const FORWARDED: HeaderName = HeaderName::from_static("grpcgateway-accept");
 /// Status with which streams are ended if there is no leader, so that clients reconnect to another member.
 const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
 
-/// Time for which a watch may outlast the leader on a journal. Managed databases take 30 s or more to fail over.
-const FAILOVER_TIME: Duration = Duration::from_secs(60);
-
 /// How long a stream continues without a leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Patience {
@@ -41,8 +37,7 @@ pub(crate) enum Patience {
     Unlimited,
     /// A few election timeouts, as in etcd.
     Election,
-    /// [`FAILOVER_TIME`], in silence. The other members probably lack the database too, and Kubernetes lists all keys
-    /// again when a watch ends.
+    /// [`FAILOVER_TIME`], in silence. The other members probably lack the database too.
     Failover,
 }
 

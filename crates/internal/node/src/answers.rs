@@ -5,9 +5,7 @@ use std::time::Duration;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
-use stentor_proto::peerpb::{
-    ChecksumResponse, Empty, HashKvRequest, MembersResponse, PeerReply, ReachesSourceResponse, RenewLeasesResponse,
-};
+use stentor_proto::peerpb::{ChecksumResponse, Empty, HashKvRequest, MembersResponse, PeerReply, RenewLeasesResponse};
 use tonic::Status;
 
 use crate::backpressure::Backlog;
@@ -54,7 +52,6 @@ pub(crate) async fn answer(node: &Node, request: Option<Request>) -> Result<Peer
             }
             Response::HashKv(node.maintenance.hash_report(revision).await.map_err(store_status)?)
         }
-        Request::ReachesSource(_) => Response::ReachesSource(reaches_source(node)),
         Request::Ask(question) => Response::Ask(node.membership.answer(question).await?),
         Request::SlowDown(revisions_per_second) => {
             node.local.backpressure.report(Backlog::OtherMember, revisions_per_second as f64);
@@ -77,9 +74,4 @@ pub(crate) fn members(node: &Node) -> MembersResponse {
         term: node.leadership.term(),
         clocks: Some(node.local.clock.report()),
     }
-}
-
-fn reaches_source(node: &Node) -> ReachesSourceResponse {
-    let Some(source) = node.local.source.get() else { return ReachesSourceResponse::default() };
-    ReachesSourceResponse { reaches: source.is_reachable(), forwarded_leases: source.forwarded_leases() }
 }

@@ -4,7 +4,7 @@
 //! of the log, after the store has published the entry's group, and before any proposer of that group is answered. A
 //! client that has its answer can therefore renew its new lease or use its new token at once.
 
-use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op, promotion_step::Step};
+use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op};
 use stentor_state::Store;
 use tokio::sync::watch;
 
@@ -25,12 +25,6 @@ pub(crate) enum Effect<'a> {
     Compacted,
     /// A lineage has begun after a restore or a fork, which may have compacted all history.
     LineageBegun,
-    /// A step of a promotion was applied. The last one imports the leases, users and roles of the source.
-    PromotionAdvanced,
-    /// These leases are no longer inherited.
-    LeasesReleased(&'a [i64]),
-    /// No lease is inherited any more.
-    Detached,
     /// The store was replaced by that of another member, so anything may have changed.
     StoreReplaced,
 }
@@ -46,11 +40,6 @@ impl Effect<'_> {
             Op::Member(_) => Some(Effect::MembersChanged),
             Op::Compact(_) => Some(Effect::Compacted),
             Op::BeginLineage(_) => Some(Effect::LineageBegun),
-            Op::Promotion(promotion) => Some(match &promotion.step {
-                Some(Step::Release(leases)) => Effect::LeasesReleased(&leases.ids),
-                Some(Step::Detach(_)) => Effect::Detached,
-                _ => Effect::PromotionAdvanced,
-            }),
             Op::Put(_)
             | Op::DeleteRange(_)
             | Op::Txn(_)

@@ -7,7 +7,7 @@
 mod checkpoints;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap};
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::LeaseRevokeRequest;
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_state::{AlarmKind, Store, View};
+use stentor_state::{Store, View};
 use tokio::sync::{Notify, RwLock, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -36,21 +36,14 @@ pub(crate) const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 /// Delay before a failed revocation is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Additional time for imported leases, whose holders may have to log in again.
-const IMPORT_GRACE: Duration = Duration::from_secs(1);
-
 /// Deadlines of all leases.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     by_id: BTreeMap<i64, Lease>,
     /// Queue of deadlines that have not passed. It may contain deadlines that were replaced since, which are skipped.
     queue: BinaryHeap<Reverse<(Instant, i64)>>,
-    /// Leases that outlive their deadlines, since the source of this promoted relay may still renew them.
-    inherited: BTreeSet<i64>,
     /// Term in which this member is the leader and revokes leases. Other members don't know any deadlines.
     term: Option<u64>,
-    /// The [fence](fence_of) that was already there when the term began.
-    earlier_fence: Option<u64>,
     /// Last lease examined for a checkpoint; `None` to start with the first one.
     checkpointed_to: Option<i64>,
 }
@@ -89,19 +82,8 @@ impl Deadlines {
         }
     }
 
-    /// Adds the leases of a view that have no deadline yet. The time that they have left counts from `start`.
-    fn add_unknown(&mut self, view: &View, start: Instant) {
-        for (id, lease) in view.leases().iter() {
-            if !self.by_id.contains_key(&id.get()) {
-                let stored = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
-                self.set(id.get(), lease.ttl_seconds, stored, start + stored);
-            }
-        }
-        self.inherited.extend(view.leases().inherited().map(|id| id.get()));
-    }
-
     fn is_expired(&self, id: i64, now: Instant) -> bool {
-        self.by_id.get(&id).is_some_and(|lease| lease.expired || lease.deadline <= now && !self.inherited.contains(&id))
+        self.by_id.get(&id).is_some_and(|lease| lease.expired || lease.deadline <= now)
     }
 
     fn renew(&mut self, id: i64, now: Instant) -> Renewal {
@@ -130,7 +112,6 @@ impl Deadlines {
             if let Some(lease) = self.by_id.get_mut(&id)
                 && lease.deadline == at
                 && !lease.expired
-                && !self.inherited.contains(&id)
             {
                 lease.expired = true;
                 expired.push(id);
@@ -144,22 +125,6 @@ impl Deadlines {
         if let Some(lease) = self.by_id.get_mut(&id) {
             lease.expired = false;
             self.queue.push(Reverse((lease.deadline, id)));
-        }
-    }
-
-    /// Lets an inherited lease expire at its deadline, or at once if that has passed.
-    fn release(&mut self, id: i64) {
-        if self.inherited.remove(&id) {
-            self.retry(id);
-        }
-    }
-
-    /// Lets all inherited leases expire after their full TTL.
-    fn detach(&mut self, now: Instant) {
-        for id in mem::take(&mut self.inherited) {
-            if let Some(ttl_seconds) = self.by_id.get(&id).map(|lease| lease.ttl_seconds) {
-                self.set(id, ttl_seconds, seconds(ttl_seconds), now + seconds(ttl_seconds));
-            }
         }
     }
 
@@ -178,12 +143,6 @@ impl Deadlines {
 /// Converts a TTL. It may come from disk and have any value, so it is limited to what can be added to an `Instant`.
 fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(ttl.clamp(0, MAX_TTL_SECONDS).unsigned_abs())
-}
-
-/// Returns the id of the fence if a relay has taken over from this cluster: a CORRUPT alarm that names no member.
-fn fence_of(view: &View) -> Option<u64> {
-    let is_foreign = |id: &u64| *id != 0 && view.members().get(*id).is_none() && !view.members().is_removed(*id);
-    view.all_alarms().filter(|alarm| alarm.kind == AlarmKind::Corrupt).map(|alarm| alarm.member_id).find(is_foreign)
 }
 
 /// Deadlines of all leases, shared by the calls that grant, renew and revoke them.
@@ -220,8 +179,11 @@ impl Lessor {
         *deadlines = Deadlines { term: Some(term), ..Deadlines::default() };
         // The view is taken under the lock, so leases granted or revoked after it are reported after this call.
         let view = view();
-        deadlines.add_unknown(&view, Instant::now() + grace);
-        deadlines.earlier_fence = fence_of(&view);
+        let start = Instant::now() + grace;
+        for (id, lease) in view.leases().iter() {
+            let stored = seconds(lease.remaining_seconds.unwrap_or(lease.ttl_seconds));
+            deadlines.set(id.get(), lease.ttl_seconds, stored, start + stored);
+        }
         drop(deadlines);
         self.changed.notify_one();
         // Callers that wait for a lease to end may find it renewed.
@@ -258,21 +220,9 @@ impl Lessor {
         }
     }
 
-    /// Records that the leases of another cluster may have been imported. Known leases keep their deadlines.
-    fn imported(&self, view: &View) {
-        let mut deadlines = self.deadlines.lock();
-        if deadlines.term.is_some() {
-            deadlines.add_unknown(view, Instant::now() + IMPORT_GRACE);
-            self.changed.notify_one();
-        }
-    }
-
     /// Records that a lease was revoked.
     fn revoked(&self, id: i64) {
-        let mut deadlines = self.deadlines.lock();
-        deadlines.by_id.remove(&id);
-        deadlines.inherited.remove(&id);
-        drop(deadlines);
+        self.deadlines.lock().by_id.remove(&id);
         self.ended.send_replace(());
     }
 
@@ -285,14 +235,12 @@ impl Lessor {
     /// renewed: in this case the function renews the others, and waits until that lease is revoked.
     ///
     /// # Errors
-    /// Returns `NotLeader` if this member is not the leader. Returns `Corrupt` if the cluster was fenced before this
-    /// term: a fence keeps expired leases in the store, and an earlier leader may have reported them as expired to the
-    /// relay that has taken over.
-    pub(crate) async fn renew(&self, ids: &[i64], view: impl Fn() -> View) -> Result<Vec<i64>, EtcdError> {
+    /// Returns `NotLeader` if this member is not the leader.
+    pub(crate) async fn renew(&self, ids: &[i64]) -> Result<Vec<i64>, EtcdError> {
         // Clients count a TTL from the answer, so the leases are renewed again after a wait.
         loop {
             let mut ttls = Vec::with_capacity(ids.len());
-            for (id, renewal) in ids.iter().zip(self.renew_now(ids, &view)?) {
+            for (id, renewal) in ids.iter().zip(self.renew_now(ids)) {
                 match renewal {
                     Renewal::Renewed(ttl_seconds) => ttls.push(ttl_seconds),
                     Renewal::Gone => ttls.push(0),
@@ -317,12 +265,8 @@ impl Lessor {
         }
     }
 
-    fn renew_now(&self, ids: &[i64], view: impl Fn() -> View) -> Result<Vec<Renewal>, EtcdError> {
+    fn renew_now(&self, ids: &[i64]) -> Vec<Renewal> {
         let mut deadlines = self.deadlines.lock();
-        let is_fenced = deadlines.earlier_fence.is_some() && deadlines.earlier_fence == fence_of(&view());
-        if is_fenced && ids.iter().any(|id| deadlines.by_id.contains_key(id)) {
-            return Err(EtcdError::Corrupt);
-        }
         let before = deadlines.next();
         let now = Instant::now();
         let renewals = ids.iter().map(|id| deadlines.renew(*id, now)).collect();
@@ -332,7 +276,7 @@ impl Lessor {
             // The old deadline can be later than the new one, since it includes the grace period after a leader change.
             self.changed.notify_one();
         }
-        Ok(renewals)
+        renewals
     }
 
     /// Returns the remaining time of a lease, or `None` if it doesn't exist.
@@ -344,9 +288,7 @@ impl Lessor {
         if deadlines.term.is_none() {
             return Err(EtcdError::NotLeader);
         }
-        // Zero would mean that the lease can't be renewed any more.
-        let least = seconds(deadlines.inherited.contains(&id).into());
-        Ok(deadlines.by_id.get(&id).map(|lease| lease.deadline.saturating_duration_since(Instant::now()).max(least)))
+        Ok(deadlines.by_id.get(&id).map(|lease| lease.deadline.saturating_duration_since(Instant::now())))
     }
 
     /// Revokes leases when they expire, until stopped.
@@ -405,22 +347,13 @@ impl Lessor {
 }
 
 impl Subscriber for Lessor {
-    fn notify(&self, effect: Effect<'_>, store: &Store) {
+    fn notify(&self, effect: Effect<'_>, _: &Store) {
         match effect {
             Effect::LeaseGranted { id, ttl_seconds } => {
                 self.metrics.lease.ttl.observe(ttl_seconds as f64);
                 self.granted(id, ttl_seconds);
             }
             Effect::LeaseRevoked { id } => self.revoked(id),
-            Effect::PromotionAdvanced => self.imported(&store.view()),
-            Effect::LeasesReleased(ids) => {
-                ids.iter().for_each(|id| self.deadlines.lock().release(*id));
-                self.changed.notify_one();
-            }
-            Effect::Detached => {
-                self.deadlines.lock().detach(Instant::now());
-                self.changed.notify_one();
-            }
             _ => {}
         }
     }
@@ -481,7 +414,7 @@ mod tests {
         assert_eq!(lessor.deadlines.lock().expire(Instant::now(), 9), [1]);
         // Another member was the leader in term 3 and may have renewed both leases.
         let promoted = async { lessor.promote(4, || store.view(), grace) };
-        let (renewed, ()) = tokio::join!(tokio::time::timeout(grace, lessor.renew(&[1], || store.view())), promoted);
+        let (renewed, ()) = tokio::join!(tokio::time::timeout(grace, lessor.renew(&[1])), promoted);
         assert_eq!((renewed, lessor.remaining(2)), (Ok(Ok(vec![10])), Ok(Some(seconds(21)))));
     }
 
@@ -495,7 +428,7 @@ mod tests {
             tokio::time::advance(seconds(5)).await;
             lessor.revoked(1);
         };
-        let (ttls, ()) = tokio::join!(lessor.renew(&[1, 2], || store.view()), revoked);
+        let (ttls, ()) = tokio::join!(lessor.renew(&[1, 2]), revoked);
         assert_eq!(ttls, Ok(vec![0, 10]));
         assert_eq!(lessor.remaining(2), Ok(Some(seconds(10))));
     }
@@ -506,17 +439,17 @@ mod tests {
         let grace = seconds(1);
         let lessor = Lessor::new(metrics().1);
         assert!(
-            lessor.remaining(4).is_err() && lessor.renew(&[4], || store.view()).await.is_err(),
+            lessor.remaining(4).is_err() && lessor.renew(&[4]).await.is_err(),
             "only the leader knows the remaining time"
         );
         lessor.promote(2, || store.view(), grace);
         let left: Vec<_> = (1..=7).map(|id| lessor.remaining(id).unwrap().unwrap()).collect();
         let most = seconds(MAX_TTL_SECONDS) + grace;
         assert_eq!(left, [grace, grace, grace, grace * 2, most, most, most]);
-        assert_eq!(lessor.renew(&[7], || store.view()).await, Ok(vec![i64::MAX]), "as granted");
-        assert_eq!(lessor.renew(&[8], || store.view()).await, Ok(vec![0]));
+        assert_eq!(lessor.renew(&[7]).await, Ok(vec![i64::MAX]), "as granted");
+        assert_eq!(lessor.renew(&[8]).await, Ok(vec![0]));
         lessor.demote();
-        assert!(lessor.remaining(7).is_err() && lessor.renew(&[7], || store.view()).await.is_err());
+        assert!(lessor.remaining(7).is_err() && lessor.renew(&[7]).await.is_err());
         lessor.granted(9, 5);
         lessor.promote(3, || store.view(), grace);
         assert_eq!(

@@ -76,8 +76,8 @@ pub use metrics::{
     NetworkMetrics, PeerLabel, PeersLabels, RequestKind, RequestMetrics, ServerMetrics,
 };
 pub use node::{
-    Accounts, Answerer, Compactor, Consistency, Granted, History, LeaderWatch, Leadership, Leases, Local,
-    MAX_ASK_BYTES, Maintenance, MemberProgress, Membership, Node, Promotion, Reads, Snapshot, SourceStatus, Writes,
+    Accounts, Answerer, Compactor, Consistency, FAILOVER_TIME, Granted, History, LeaderWatch, Leadership, Leases,
+    Local, MAX_ASK_BYTES, Maintenance, MemberProgress, Membership, Node, Reads, Snapshot, SourceStatus, Writes,
 };
 pub use peer_service::peer_service;
 pub use proposals::{Halt, ProposeError};

@@ -12,7 +12,6 @@ mod leases;
 mod local;
 mod maintenance;
 mod membership;
-mod promotion;
 mod reads;
 mod writes;
 
@@ -26,12 +25,11 @@ pub use self::accounts::Accounts;
 pub use self::compactor::Compactor;
 pub(crate) use self::gauges::PutBytes;
 pub use self::history::History;
-pub use self::leadership::{LeaderWatch, Leadership};
+pub use self::leadership::{FAILOVER_TIME, LeaderWatch, Leadership};
 pub use self::leases::{Granted, Leases};
 pub use self::local::{Local, SourceStatus};
 pub use self::maintenance::{Maintenance, Snapshot};
 pub use self::membership::{Answerer, MAX_ASK_BYTES, MemberProgress, Membership};
-pub use self::promotion::Promotion;
 pub use self::reads::{Consistency, Reads};
 pub use self::writes::Writes;
 use crate::integrity::Integrity;
@@ -62,8 +60,6 @@ pub struct Node {
     pub history: Arc<History>,
     /// Hashes, snapshots and defragmentation.
     pub maintenance: Arc<Maintenance>,
-    /// The promotion of a relay.
-    pub promotion: Arc<Promotion>,
     pub(crate) replication: Handle,
     /// Used only by [`peer_service`](crate::peer_service()); `None` on a journal.
     pub(crate) peers: Option<Arc<Peers>>,

@@ -132,8 +132,6 @@ pub enum AutoCompaction {
     Off,
     /// Keeps the history of this period.
     Periodic(Duration),
-    /// Keeps the history of this period while the member is a relay, and all history after a promotion.
-    UntilPromoted(Duration),
     /// Keeps this number of revisions.
     Revisions(u64),
 }

@@ -83,8 +83,7 @@ use crate::journal::{Attached, JournalError};
 use crate::lessor::Lessor;
 use crate::metrics::Metrics;
 use crate::node::{
-    Accounts, Compactor, History, Leadership, Leases, Local, Maintenance, Membership, Node, Promotion, PutBytes, Reads,
-    Writes,
+    Accounts, Compactor, History, Leadership, Leases, Local, Maintenance, Membership, Node, PutBytes, Reads, Writes,
 };
 use crate::proposals::{Halt, WriteHealth};
 use crate::replication::{self, Checksums, Handle, Mark, MeasuredDisk, Parts, Progress, Replication, Task};
@@ -271,8 +270,7 @@ impl Node {
         metrics.corruption.last_repair.set(identity.repair.map_or(0, |repair| repair.time_unix_ms / 1000) as i64);
         let lessor = Arc::new(Lessor::new(metrics.clone()));
         let tokens = Arc::new(Tokens::new(&settings.tokens)?);
-        let [compacted, accounts_changed, promotion_advanced] =
-            [Compactor::signal(), Accounts::signal(), Promotion::signal()].map(Arc::new);
+        let [compacted, accounts_changed] = [Compactor::signal(), Accounts::signal()].map(Arc::new);
         let (status_sender, raft_status) = watch::channel(RaftStatus { term: 0, leader: None, role: Role::Follower });
         let applied = Mark { index: store.view().applied().index, checksum: store.view().checksum() };
         let local = Arc::new(Local {
@@ -290,6 +288,7 @@ impl Node {
             standing: watch::Sender::default(),
             removed: CancellationToken::new(),
             source: OnceLock::new(),
+            lacks_source: watch::Sender::default(),
             backpressure: Backpressure::new(),
         });
         let Local { store, environment, metrics, .. } = &*local;
@@ -297,13 +296,7 @@ impl Node {
             local: local.clone(),
             raft_status: status_sender,
             received: received.clone(),
-            subscribers: vec![
-                lessor.clone(),
-                tokens.clone(),
-                compacted.clone(),
-                accounts_changed.clone(),
-                promotion_advanced.clone(),
-            ],
+            subscribers: vec![lessor.clone(), tokens.clone(), compacted.clone(), accounts_changed.clone()],
             blocking_monitor: environment.workers.blocking_monitor()?,
             stop: stop.clone(),
         };
@@ -340,12 +333,6 @@ impl Node {
             compactor: Arc::new(Compactor::new(local.clone(), writes.clone(), compacted.clone())),
             history: Arc::new(History::new(local.clone(), reads.clone(), archive).map_err(StartError::Archive)?),
             maintenance: Arc::new(Maintenance::new(local.clone())),
-            promotion: Arc::new(Promotion {
-                local: local.clone(),
-                writes: writes.clone(),
-                backend: handle.backend.clone(),
-                advanced: promotion_advanced,
-            }),
             local: local.clone(),
             integrity,
             reads,

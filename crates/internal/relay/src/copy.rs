@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use stentor_client::admin::AlarmKind;
 use stentor_client::request::ReadPoint;
 use stentor_client::{Batch, Error, ErrorKind, Interruption, Watch, WatchItem};
 use stentor_node::{Halt, ProposeError};
@@ -19,7 +18,7 @@ use crate::list::{AttemptError, ENTRY_BYTES, List, Listed, Start, batches, revis
 use crate::pair::event_to_wire;
 use crate::relay::Relay;
 use crate::verify::{self, RUSH_TIME};
-use crate::{alarm, compaction, prefix};
+use crate::{compaction, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -43,29 +42,9 @@ pub enum CopyError {
          was restored from a backup, or one of them is damaged"
     )]
     Restored(Revision),
-    /// The source was restored or replaced, and the copy is kept: see [`crate::Source::keep_diverged_copy`].
-    #[error(
-        "the source differs from this copy. If it was restored or replaced, this copy may have the only remaining \
-         data, so it is kept. Check --source. To continue with the copy, stop that cluster, start this relay, and run \
-         `stentorctl relay promote --force`. To continue with that cluster, move --data-dir away"
-    )]
-    Diverged,
-    /// The source is compacted beyond the copy, which hides whether it was also restored. The copy was not discarded, and
-    /// can still be promoted: see [`crate::Source::keep_diverged_copy`].
-    #[error(
-        "the source has compacted changes that this relay has not copied, or was restored from a backup: a new \
-         copy is needed"
-    )]
-    Unverifiable,
     /// The first copy was interrupted by a restart.
     #[error("this relay was stopped before its first copy was complete: a new copy is needed")]
     Incomplete,
-    /// An earlier run or another member has found that the copy can't be continued.
-    #[error("the copy of the source can't be continued: a new copy is needed")]
-    Outdated,
-    /// A revision doesn't fit into a message between members.
-    #[error("revision {0} of the source is too large to replicate: raise --max-request-bytes on all members")]
-    TooLarge(i64),
     /// The source sent a change that this version doesn't know.
     #[error("the source sends a kind of event that this version doesn't know: run a newer version")]
     UnknownEvent,
@@ -83,8 +62,7 @@ pub enum CopyError {
 impl CopyError {
     /// Returns whether the relay can continue with an empty store.
     pub fn needs_new_copy(&self) -> bool {
-        use CopyError::{Compacted, Incomplete, Outdated, Replaced, Restored, Unverifiable};
-        matches!(self, Compacted | Replaced(_) | Restored(_) | Unverifiable | Incomplete | Outdated)
+        matches!(self, Self::Compacted | Self::Replaced(_) | Self::Restored(_) | Self::Incomplete)
     }
 }
 
@@ -99,6 +77,8 @@ enum Since {
 
 /// Copies all changes until an error makes that impossible.
 pub(crate) async fn run(relay: &Relay) -> Result<Infallible, CopyError> {
+    // The store must first contain everything that was copied before the last stop.
+    relay.node().leadership.caught_up().await?;
     let listed = match relay.node().view().compacted() {
         Some(_) => Listed::default(),
         None => Box::pin(first_copy(relay)).await?,
@@ -108,8 +88,6 @@ pub(crate) async fn run(relay: &Relay) -> Result<Infallible, CopyError> {
         relay.verification.verified().await;
         // The sender lives as long as the relay.
         let _ = relay.status().wait_for(|status| status.is_connected).await;
-        // Only the recorded result is needed.
-        let _ = relay.ensure_unfenced(alarm::MAX_AGE).await;
         relay.set_ready();
         compaction::run(relay).await
     };
@@ -121,16 +99,13 @@ pub(crate) async fn run(relay: &Relay) -> Result<Infallible, CopyError> {
 
 /// Copies all keys of the source into the empty store.
 async fn first_copy(relay: &Relay) -> Result<Listed, CopyError> {
-    let view = relay.node().view();
-    // A single member starts again with an empty store. A cluster can't do that, so its new leader completes the copy.
-    if view.is_relay() && view.members().iter().count() == 1 {
+    if relay.node().view().is_relay() {
         return Err(CopyError::Incomplete);
     }
-    wait_while_fenced(relay).await;
     info!("copying all keys of the source");
-    let mut start = if view.is_relay() { Start::Newest } else { Start::WithHistory };
+    let mut start = Start::WithHistory;
     let list = loop {
-        match List::read(relay, start, Some(&view).filter(|view| view.is_relay())).await {
+        match List::read(relay, start).await {
             Ok(list) => break list,
             // The source was compacted meanwhile. The newest revision will stay readable for longer than older ones.
             Err(AttemptError::Source(error)) if error.kind() == ErrorKind::Compacted => start = Start::Newest,
@@ -138,30 +113,10 @@ async fn first_copy(relay: &Relay) -> Result<Listed, CopyError> {
             Err(AttemptError::Copy(error)) => return Err(error),
         }
     };
-    drop(view);
     let listed = list.apply().await?;
     relay.metrics.lists.inc();
     info!(revision = relay.revision().get(), "copied all keys, continuing with later changes");
     Ok(listed)
-}
-
-/// Waits while the source has a CORRUPT alarm. Otherwise a promoted member that has lost its data directory would serve
-/// the outdated keys of its former source.
-async fn wait_while_fenced(relay: &Relay) {
-    loop {
-        match relay.source().client().alarm_list().await {
-            Ok(alarms) if alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt) => warn!(
-                "not copying a cluster with a CORRUPT alarm: it is damaged, or a relay has taken over from it. Check \
-                 --source and --data-dir"
-            ),
-            Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
-                warn!(%error, "can't copy from the source: retrying");
-            }
-            // The relay's user may lack the permission to list alarms.
-            _ => return,
-        }
-        sleep(RETRY_DELAY).await;
-    }
 }
 
 /// Waits until the copy has everything that the source has now.
@@ -338,7 +293,6 @@ pub(crate) async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyErr
             Err(error @ ProposeError::Etcd(EtcdError::Stopped | EtcdError::Corrupt)) => {
                 return Err(CopyError::Refused(error));
             }
-            Err(ProposeError::Etcd(EtcdError::RequestTooLarge)) => return Err(CopyError::TooLarge(changes.revision)),
             Err(error) => error,
         };
         warn!(%error, "can't write changes of the source: retrying");

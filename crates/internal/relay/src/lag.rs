@@ -56,6 +56,11 @@ impl LagTracker {
         self.answered_at.map_or(Duration::ZERO, |at| now - at)
     }
 
+    /// Returns for how long the source has been silent, or could not be watched.
+    pub(crate) fn outage(&self, now: Instant) -> Duration {
+        self.disconnected_at.map_or(Duration::ZERO, |at| now - at).max(self.silence(now))
+    }
+
     /// Returns the lag of a copy at the revision `copied`.
     pub(crate) fn lag(&mut self, copied: Revision, now: Instant) -> Lag {
         while self.missing.front().is_some_and(|(revision, _)| *revision <= copied) {

@@ -11,13 +11,11 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::stream::FusedStream as _;
 use prost::Message as _;
-use stentor_client::{Error, ErrorKind, KeyValue, Watch, WatchItem};
+use stentor_client::{Error, ErrorKind, Watch, WatchItem};
 use stentor_mvcc::ProgressLog;
-use stentor_node::Halt;
-use stentor_proto::mvccpb::{self, Event, event::EventType};
+use stentor_proto::Revision;
+use stentor_proto::mvccpb::Event;
 use stentor_proto::storagepb::Relayed;
-use stentor_proto::{KeyInterval, Revision};
-use stentor_state::View;
 use tokio::time::{Instant, timeout};
 
 use crate::compaction::oldest_revision;
@@ -83,8 +81,8 @@ pub(crate) struct List<'a> {
 }
 
 impl<'a> List<'a> {
-    /// Lists all pairs of the source. `copied` is the store if it contains the beginning of an older list.
-    pub(crate) async fn read(relay: &'a Relay, start: Start, copied: Option<&View>) -> Result<List<'a>, AttemptError> {
+    /// Lists all pairs of the source.
+    pub(crate) async fn read(relay: &'a Relay, start: Start) -> Result<List<'a>, AttemptError> {
         let source = relay.source();
         let newest = source.newest().await?.revision();
         let older = Revision::new(newest.get() - OLDER_REVISIONS).unwrap_or_default().max(Revision::FIRST);
@@ -92,9 +90,6 @@ impl<'a> List<'a> {
             Start::Newest => newest,
             Start::WithHistory => oldest_revision(source, older).await?,
         };
-        if copied.is_some_and(|view| revision <= view.revision()) {
-            return Err(CopyError::Incomplete.into());
-        }
         let mut list = List {
             relay,
             revision,
@@ -106,14 +101,14 @@ impl<'a> List<'a> {
             is_interrupted: false,
             progress_requested: Instant::now(),
         };
-        list.read_pages(copied).await?;
+        list.read_pages().await?;
         while list.seen < list.complete {
             list.collect(Some(REPEAT_INTERVAL)).await?;
         }
         Ok(list)
     }
 
-    async fn read_pages(&mut self, copied: Option<&View>) -> Result<(), AttemptError> {
+    async fn read_pages(&mut self) -> Result<(), AttemptError> {
         let source = self.relay.source();
         let client = source.client();
         let mut last = Bytes::new();
@@ -129,9 +124,7 @@ impl<'a> List<'a> {
                         let keys = client.count(source.keys()).await.unwrap_or(0);
                         progress = Some(ProgressLog::new("listing the keys of the source", "keys", keys));
                     }
-                    let known = copied.map_or(Revision::ZERO, |view| view.revision());
-                    let pairs =
-                        page.iter().filter(|pair| (known.next()..=self.revision).contains(&pair.mod_revision()));
+                    let pairs = page.iter().filter(|pair| pair.mod_revision() <= self.revision);
                     let mut events: Vec<_> =
                         pairs.map(|pair| Event { kv: Some(to_wire(pair)), ..Event::default() }).collect();
                     if events.len() < page.len() {
@@ -140,9 +133,6 @@ impl<'a> List<'a> {
                             pair.key = Bytes::copy_from_slice(&pair.key);
                             pair.value = Bytes::copy_from_slice(&pair.value);
                         }
-                    }
-                    if let Some(view) = copied {
-                        events.extend(self.deletions(view, &last, &page, is_last)?);
                     }
                     self.push(events).await?;
                     progress.iter().for_each(|progress| progress.add(page.len() as u64));
@@ -160,28 +150,6 @@ impl<'a> List<'a> {
             self.collect(None).await?;
         }
         Ok(())
-    }
-
-    /// Returns deletions for the keys of an incomplete copy that a page lacks. The page follows the key `after`. Fails if
-    /// they don't belong to the same history.
-    fn deletions(&self, view: &View, after: &[u8], page: &[KeyValue], is_last: bool) -> Result<Vec<Event>, CopyError> {
-        for pair in page.iter().filter(|pair| pair.mod_revision() <= view.revision()) {
-            if view.pair_at(pair.key(), view.revision()).map_err(Halt::from)? != Some(to_wire(pair)) {
-                return Err(CopyError::Incomplete);
-            }
-        }
-        let rest = KeyInterval::from_key([after, &[0]].concat());
-        let copied = view.index().range(&rest, view.revision()).map(|(key, _)| key);
-        let covered = copied.take_while(|key| is_last || page.last().is_some_and(|last| *key <= &last.key()[..]));
-        let deleted = covered.filter(|key| page.binary_search_by(|pair| pair.key()[..].cmp(key)).is_err());
-        // No watcher sees these events: the history of the copy begins after this revision.
-        let deletion = |key| {
-            let key = Bytes::copy_from_slice(key);
-            let mod_revision = self.revision.get();
-            let pair = mvccpb::KeyValue { key, mod_revision, ..Default::default() };
-            Event { r#type: EventType::Delete.into(), kv: Some(pair), prev_kv: None }
-        };
-        Ok(deleted.map(deletion).collect())
     }
 
     /// Moves the changes that have arrived into the spool. Waits up to `patience` for the first one.

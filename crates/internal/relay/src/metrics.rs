@@ -23,21 +23,18 @@ pub struct RelayMetrics {
     pub source_watches: Counter,
     /// Number of completed comparisons of the whole copy with the source.
     pub verifications: Counter,
-    /// Number of leases that don't expire, because the source may still renew them after a promotion.
-    pub inherited_leases: Gauge,
 }
 
 impl RelayMetrics {
     /// Registers the metrics.
     pub fn new(registry: &mut Registry) -> RelayMetrics {
         RelayMetrics {
-            connected: registry
-                .add("stentor_relay_connected", "1 while the source is connected, responsive and not fenced"),
+            connected: registry.add("stentor_relay_connected", "1 while the source is connected and responsive"),
             source_revision: registry.add("stentor_relay_source_revision", "Newest known revision of the source"),
             lag_revisions: registry.add("stentor_relay_lag_revisions", "Number of known revisions that the copy lacks"),
             lag_seconds: registry.add(
                 "stentor_relay_lag_seconds",
-                "Time for which a known revision has been missing, or the source has been unreachable or fenced",
+                "Time for which a known revision has been missing, or the source has been unreachable",
             ),
             copied_bytes: registry
                 .add("stentor_relay_copied_bytes", "Size of the keys, values and metadata copied from the source"),
@@ -49,8 +46,6 @@ impl RelayMetrics {
                 .add("stentor_relay_source_watches", "Number of times that a watcher needed events from the source"),
             verifications: registry
                 .add("stentor_relay_verifications", "Number of times that the whole copy has matched the source"),
-            inherited_leases: registry
-                .add("stentor_relay_inherited_leases", "Number of leases that the former source may still renew"),
         }
     }
 

@@ -1,20 +1,18 @@
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_mvcc::{Commit, Observer};
-use stentor_node::{Node, Promotion, ProposeError};
+use stentor_node::{FAILOVER_TIME, Node, ProposeError, SourceStatus};
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::relaypb::status_response::State;
-use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::Caller;
 use stentor_watch::Hub;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::alarm::AlarmChecks;
-use crate::contact::Contact;
 use crate::lag::{Lag, LagTracker};
 use crate::metrics::RelayMetrics;
 use crate::source::Source;
@@ -29,9 +27,9 @@ pub(crate) const MAX_LAG: Duration = Duration::from_secs(5);
 pub struct Relay {
     node: Arc<Node>,
     source: Source,
-    pub(crate) contact: Arc<Contact>,
+    /// Newest known term of the source; 0 if there is none.
+    term: AtomicU64,
     pub(crate) verification: Verification,
-    pub(crate) alarms: AlarmChecks,
     /// Set when the copy is given up: watchers below this revision are cancelled.
     void_below: OnceLock<Revision>,
     /// The watchers of the local member.
@@ -57,8 +55,6 @@ pub struct Status {
     pub is_ready: bool,
     /// True while changes are being received, as far as known.
     pub is_connected: bool,
-    /// True if the source had a CORRUPT alarm when it last answered, other than that of this relay's promotion.
-    pub is_fenced: bool,
     /// Newest revision that the source is known to have reached.
     pub source_revision: Revision,
 }
@@ -74,16 +70,15 @@ impl Relay {
         let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
         let mut lag = LagTracker::default();
         lag.set_connected(false, Instant::now());
-        let copied = Arc::new(CopiedBytes { promotion: node.promotion.clone(), metrics: metrics.clone() });
+        let copied = Arc::new(CopiedBytes(metrics.clone()));
         node.store().mvcc().observe(&copied);
-        let relay = Arc::new_cyclic(|relay| Relay {
+        let relay = Arc::new(Relay {
             lag: Mutex::new(lag),
             _copied: copied,
             node,
             source,
-            contact: Arc::new(Contact::new(relay.clone())),
+            term: AtomicU64::new(0),
             verification: Verification::default(),
-            alarms: AlarmChecks::default(),
             void_below: OnceLock::new(),
             hub: OnceLock::new(),
             status,
@@ -92,18 +87,13 @@ impl Relay {
             source_compacted: Progress::default(),
             metrics,
         });
-        relay.node.local.set_source(relay.contact.clone());
+        relay.node.local.set_source(Arc::<Relay>::downgrade(&relay));
         relay
     }
 
     /// Returns the local member.
     pub fn node(&self) -> &Arc<Node> {
         &self.node
-    }
-
-    /// Returns the promotion of the local cluster.
-    pub(crate) fn promotion(&self) -> &Promotion {
-        &self.node.promotion
     }
 
     /// Returns the source.
@@ -119,51 +109,34 @@ impl Relay {
     /// Summarizes the state for operators.
     pub fn state(&self) -> State {
         let status = *self.status.borrow();
-        match self.promotion().state().phase() {
-            Phase::Promoted => State::Promoted,
-            Phase::Promoting => State::Promoting,
-            Phase::Aborting => State::Aborting,
+        match status {
             _ if self.is_source_silent() => State::Disconnected,
-            _ if status.is_fenced => State::Fenced,
             _ if self.verification.is_pending() => State::Verifying,
-            _ if !status.is_connected => State::Disconnected,
-            _ if !status.is_ready => State::Starting,
+            Status { is_connected: false, .. } => State::Disconnected,
+            Status { is_ready: false, .. } => State::Starting,
             _ => State::Relaying,
         }
-    }
-
-    /// Returns whether writes and linearizable reads can succeed, as far as known. An open watch doesn't show that,
-    /// since a relay in between keeps it open without its own source. The lag does, at any level.
-    pub fn is_healthy(&self) -> bool {
-        let Status { is_connected, is_fenced, .. } = *self.status.borrow();
-        self.promotion().is_promoted() || is_connected && !is_fenced && self.lag().time < MAX_LAG
     }
 
     pub(crate) fn is_source_silent(&self) -> bool {
         self.lag.lock().silence(Instant::now()) >= MAX_LAG
     }
 
-    /// Returns the revision below which the events that watchers have received are void, if there is one: the copy was
-    /// given up, or a forced promotion has begun a new lineage.
+    /// Returns the revision below which the events that watchers have received are void, once the copy was given up.
     pub(crate) fn void_below(&self) -> Option<Revision> {
-        let lineage = Revision::new(self.promotion().state().lineage_revision).filter(|at| *at > Revision::ZERO);
-        lineage.or(self.void_below.get().copied())
+        self.void_below.get().copied()
     }
 
     /// Stops answering from the copy, and cancels the watchers below a revision as compacted.
     pub(crate) fn give_up_copy(&self, void_below: Revision) {
         self.void_below.get_or_init(|| void_below);
-        self.wake_watchers();
+        if let Some(hub) = self.hub.get().and_then(Weak::upgrade) {
+            hub.permissions_changed();
+        }
     }
 
     pub(crate) fn is_copy_given_up(&self) -> bool {
         self.void_below.get().is_some()
-    }
-
-    pub(crate) fn wake_watchers(&self) {
-        if let Some(hub) = self.hub.get().and_then(Weak::upgrade) {
-            hub.permissions_changed();
-        }
     }
 
     /// Waits until the local store has caught up with the source for the first time. Cancel safe.
@@ -241,24 +214,27 @@ impl Relay {
 
     pub(crate) fn set_connected(&self, is_connected: bool) {
         self.status.send_modify(|status| status.is_connected = is_connected);
-        self.update_connection();
+        self.lag.lock().set_connected(is_connected, Instant::now());
+        self.report_connection();
     }
 
-    pub(crate) fn set_fenced(&self, is_fenced: bool) {
-        self.status.send_if_modified(|status| std::mem::replace(&mut status.is_fenced, is_fenced) != is_fenced);
-        self.update_connection();
+    /// Tells the metrics and the local member whether the source can be reached.
+    pub(crate) fn report_connection(&self) {
+        let is_connected = self.status.borrow().is_connected;
+        self.metrics.connected.set((is_connected && !self.is_source_silent()).into());
+        // Reported under the lock, or an older verdict could replace a newer one.
+        let lag = self.lag.lock();
+        self.node.local.set_source_lost(lag.outage(Instant::now()) >= FAILOVER_TIME);
     }
 
-    /// Updates the lag and the metric. A fenced source counts as lost, since the changes happen elsewhere.
-    pub(crate) fn update_connection(&self) {
-        let Status { is_connected, is_fenced, .. } = *self.status.borrow();
-        self.lag.lock().set_connected(is_connected && !is_fenced, Instant::now());
-        self.metrics.connected.set((is_connected && !is_fenced && !self.is_source_silent()).into());
+    pub(crate) fn saw_term(&self, term: u64) {
+        self.term.fetch_max(term, Ordering::Relaxed);
     }
 
     /// Records that the source has told its newest revision as of `asked_at`.
     pub(crate) fn source_answered(&self, asked_at: Instant) {
         self.lag.lock().source_answered(asked_at);
+        self.report_connection();
     }
 
     /// Records that the source has reached a revision.
@@ -267,6 +243,19 @@ impl Relay {
             self.lag.lock().saw(revision, self.revision(), Instant::now());
             self.metrics.source_revision.set(revision.get());
         }
+    }
+}
+
+impl SourceStatus for Relay {
+    fn term(&self) -> Option<u64> {
+        Some(self.term.load(Ordering::Relaxed)).filter(|term| *term > 0)
+    }
+
+    /// An open watch doesn't show health, since a relay in between keeps it open for a while without its own source. The
+    /// lag does, at any level.
+    fn is_healthy(&self) -> bool {
+        let is_connected = self.status.borrow().is_connected;
+        is_connected && self.lag().time < MAX_LAG
     }
 }
 
@@ -302,16 +291,11 @@ impl Observer for Progress {
     }
 }
 
-/// Counts the copied bytes on each member, whether it is the leader or not.
-struct CopiedBytes {
-    promotion: Arc<Promotion>,
-    metrics: RelayMetrics,
-}
+/// Counts the copied bytes.
+struct CopiedBytes(RelayMetrics);
 
 impl Observer for CopiedBytes {
     fn committed(&self, commit: &Commit) {
-        if !self.promotion.is_promoted() {
-            self.metrics.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
-        }
+        self.0.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
     }
 }

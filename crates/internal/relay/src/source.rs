@@ -14,7 +14,6 @@ use stentor_proto::{RangeEnd, Revision};
 pub struct Source {
     client: Client,
     prefix: Bytes,
-    pub(crate) keeps_diverged_copy: bool,
     pub(crate) directory: Option<PathBuf>,
 }
 
@@ -26,22 +25,13 @@ pub(crate) type SourceConnection = PooledChannel;
 impl Source {
     /// Creates a source from a client with the relay's own credentials.
     pub fn new(client: Client) -> Source {
-        Source { client, prefix: Bytes::new(), keeps_diverged_copy: false, directory: None }
+        Source { client, prefix: Bytes::new(), directory: None }
     }
 
     /// Restricts the copy to the keys with a prefix. An existing copy must have been created with the same one.
     #[must_use]
     pub fn with_prefix(self, prefix: impl Into<Bytes>) -> Source {
         Source { prefix: prefix.into(), ..self }
-    }
-
-    /// Keeps the copy if the source was restored or replaced, so that it can still be promoted. The relay then ends
-    /// with [`CopyError::Diverged`](crate::CopyError::Diverged), or with
-    /// [`CopyError::Unverifiable`](crate::CopyError::Unverifiable) if it can't tell. By default, the copy is
-    /// discarded.
-    #[must_use]
-    pub fn keep_diverged_copy(self, keep: bool) -> Source {
-        Source { keeps_diverged_copy: keep, ..self }
     }
 
     /// Sets a directory for a temporary file, which holds a large source while the first copy is created. Without one,
@@ -91,6 +81,10 @@ impl Source {
         &self.client
     }
 
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.client.endpoints().iter().map(ToString::to_string).collect()
+    }
+
     /// Returns the id of the cluster and its newest revision, as of now or later.
     ///
     /// # Errors
@@ -108,10 +102,4 @@ impl Source {
     pub(crate) async fn connection(&self, purpose: Purpose) -> SourceConnection {
         self.client.pooled_channel(purpose).await
     }
-}
-
-/// Returns the [name](stentor_client::ClientBuilder::name) for the client of a relay that advertises this URL first. By
-/// it, a promotion tells its own members from the other clients of the source.
-pub fn client_name(advertised_url: &str) -> String {
-    format!("stentor-relay {}", advertised_url.escape_default())
 }

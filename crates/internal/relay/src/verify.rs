@@ -1,17 +1,16 @@
 //! Compares the copy with the source.
 //!
 //! A source that was restored from a backup can reuse revisions for different changes, and neither its cluster id nor
-//! its term shows that reliably. An unbroken watch does: the store of a running member never goes back. So each member
-//! of a relay keeps a watch, and compares its whole copy whenever that watch starts or resumes. Until it has done so,
-//! the source answers linearizable reads.
+//! its term shows that reliably. An unbroken watch does: the store of a running member never goes back. So a relay
+//! compares its whole copy whenever its watch starts or resumes. Until it has done so, the source answers linearizable
+//! reads.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use stentor_client::{ErrorKind, WatchItem};
+use stentor_client::ErrorKind;
 use stentor_mvcc::ProgressLog;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::KeyValue;
@@ -73,7 +72,7 @@ impl VerifyError {
     }
 }
 
-/// Tracks whether this member's copy is known to equal the source.
+/// Tracks whether the copy is known to equal the source.
 #[derive(Default)]
 pub(crate) struct Verification(watch::Sender<Comparisons>);
 
@@ -169,14 +168,10 @@ pub(crate) fn run(relay: &Relay) -> BoxFuture<'_, CopyError> {
 /// Compares all keys, with retries. The pauses grow with the time that the source takes to answer, so that many relays
 /// leave it room for its other clients.
 async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
-    // A follower may still lack the very changes that the source has lost.
-    while relay.node().reads.catch_up().await.is_err() {
-        sleep(RETRY_DELAY).await;
-    }
     let start = Instant::now();
     let revision = relay.revision();
     let mut next = Some(relay.source().first_key());
-    let progress = progress_log(relay);
+    let progress = ProgressLog::new("comparing the copy with the source", "keys", relay.node().view().keys());
     while let Some(from) = next.clone() {
         let begun = Instant::now();
         match compare_part(relay, from).await.map_err(|error| error.of_attempt(relay, revision)) {
@@ -202,21 +197,6 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
     }
     info!(keys = relay.node().view().keys(), seconds = start.elapsed().as_secs_f64(), "the copy matches the source");
     Ok(())
-}
-
-/// Compares all keys without pauses or retries.
-pub(crate) async fn all_keys(relay: &Relay) -> Result<(), VerifyError> {
-    let mut next = Some(relay.source().first_key());
-    let progress = progress_log(relay);
-    while let Some(from) = next {
-        next = compare_part(relay, from).await?;
-        progress.add(PART_KEYS as u64);
-    }
-    Ok(())
-}
-
-fn progress_log(relay: &Relay) -> ProgressLog {
-    ProgressLog::new("comparing the copy with the source", "keys", relay.node().view().keys())
 }
 
 /// Compares some keys, beginning at `from`. Returns where the next part begins, if there is one.
@@ -292,30 +272,6 @@ pub(crate) fn recent_changes(relay: &Relay) -> BoxFuture<'_, Result<(), VerifyEr
         let comparisons: Vec<_> = read(relay, &view, changed).await?.into_iter().map(compare).collect();
         stream::iter(comparisons).buffered(CONCURRENT_READS).try_collect().await
     })
-}
-
-/// Watches the source on a member that doesn't copy, only to notice interruptions.
-pub(crate) async fn watch_as_follower(relay: &Relay) -> Infallible {
-    let source = relay.source();
-    let verification = &relay.verification;
-    let has_copy_of_others = |view: View| view.compacted().is_some() && view.members().iter().count() > 1;
-    loop {
-        let key = stentor_client::KeyRange::key(source.first_key());
-        if has_copy_of_others(relay.node().view())
-            && let Ok(mut watch) = source.client().watch(key).own_stream().notices().ready_timeout(None).await
-        {
-            verification.resumed();
-            while let Some(Ok(item)) = watch.next().await {
-                match item {
-                    WatchItem::Interrupted(_) => verification.interrupted(),
-                    WatchItem::Resumed { .. } => verification.resumed(),
-                    _ => {}
-                }
-            }
-            verification.interrupted();
-        }
-        sleep(RETRY_DELAY).await;
-    }
 }
 
 /// Reads the copy on a thread that may block.

@@ -14,8 +14,6 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::Relayed;
-use stentor_proto::storagepb::promotion_record::Phase;
-use stentor_proto::storagepb::promotion_step::Step;
 use stentor_relay::{CopyError, Relay, RelayMetrics, Source};
 use stentor_server::config::Config;
 use stentor_server::instance::Instance;
@@ -328,7 +326,7 @@ async fn a_list_may_take_longer_than_the_source_keeps_its_history() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source_and_can_be_kept() {
+async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source() {
     for is_compacted in [false, true] {
         let source = TestServer::start().await.unwrap();
         let disks = Disks::new();
@@ -352,38 +350,12 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source_and_can_be_k
         if is_compacted {
             source.compact().await.unwrap();
         }
-        let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
+        let mut copy = Copy::start(&source, &disks).await;
         let error = copy.failed().await;
-        assert!(matches!(error, CopyError::Diverged) && !error.needs_new_copy(), "{error}");
+        assert!(error.needs_new_copy(), "{error}");
         assert!(!copy.relay.status().borrow().is_ready);
-        assert_eq!(copy.relay.node().promotion.state().phase(), Phase::Relaying);
         copy.end(&disks).await;
     }
-}
-
-/// `etcdutl snapshot restore --bump-revision --mark-compacted` looks like this to a relay.
-#[tokio::test(start_paused = true)]
-async fn a_copy_that_is_kept_stays_promotable_if_the_source_is_compacted_beyond_it() {
-    let source = TestServer::start().await.unwrap();
-    let disks = Disks::new();
-    let copy = Copy::start(&source, &disks).await;
-    copy.relay.ready().await;
-    copy.relay.node().promotion.advance(Step::Begin(7)).await.unwrap();
-    copy.end(&disks).await;
-    for value in ["1", "2", "3"] {
-        source.put("k", value).await.unwrap();
-    }
-    source.compact().await.unwrap();
-    let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
-    let ended = tokio::time::timeout(TIMEOUT, &mut copy.copying).await;
-    assert!(ended.is_err(), "the copy was given up before its promotion was undone: {ended:?}");
-    for step in [Step::Abort(7), Step::Resume(7)] {
-        copy.relay.node().promotion.advance(step).await.unwrap();
-    }
-    let error = copy.failed().await;
-    assert!(matches!(error, CopyError::Unverifiable) && error.needs_new_copy(), "{error}");
-    assert_eq!(copy.relay.node().promotion.state().phase(), Phase::Relaying);
-    copy.end(&disks).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -427,24 +399,4 @@ async fn a_copy_of_a_quiet_prefix_notices_a_restored_source() {
         }
         copy.end(&disks).await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_new_copy_that_never_caught_up_is_not_kept() {
-    let source = TestServer::start().await.unwrap();
-    for value in ["1", "2", "3"] {
-        source.put("k", value).await.unwrap();
-    }
-    let disks = Disks::new();
-    let mut copy = Copy::of(Source::new(source.client()).keep_diverged_copy(true), &disks).await;
-    // The list of the first revision is applied, and the watch has not begun.
-    while copy.relay.node().view().compacted().is_none() {
-        tokio::task::yield_now().await;
-    }
-    source.unreachable();
-    source.compact().await.unwrap();
-    source.reachable();
-    let error = copy.failed().await;
-    assert!(matches!(error, CopyError::Compacted), "{error}");
-    copy.end(&disks).await;
 }

@@ -87,7 +87,7 @@ impl Alarms {
     }
 
     /// Returns the error if an alarm blocks `op`. CORRUPT allows only alarm requests, membership changes, changes of
-    /// users and roles, steps of a promotion, new lineages, and lease checkpoints, which renewals need. NOSPACE allows
+    /// users and roles, new lineages, and lease checkpoints, which renewals need. NOSPACE allows
     /// writes that free space, and small overwrites.
     pub(crate) fn refuse(&self, group: &Group<'_>, op: &Op) -> Option<EtcdError> {
         let is_raised = |kind| self.0.iter().any(|alarm| alarm.kind == kind);
@@ -97,7 +97,6 @@ impl Alarms {
                 | Op::Member(_)
                 | Op::Auth(_)
                 | Op::LeaseCheckpoint(_)
-                | Op::Promotion(_)
                 | Op::BeginLineage(_)
                 | Op::ClockJump(_)
                 | Op::JournalCursor(_)

@@ -1,6 +1,6 @@
 use stentor_mvcc::{Deferred, Error, ReadLimits};
 use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse};
-use stentor_proto::storagepb::{LineageRecord, MemberRecord, PromotionRecord};
+use stentor_proto::storagepb::{LineageRecord, MemberRecord};
 use stentor_proto::{EtcdError, Revision};
 
 use crate::Alarm;
@@ -41,8 +41,6 @@ pub enum Answer {
     Auth(Revision),
     /// Response to changes of the source: the store's revision.
     Relayed(Revision),
-    /// Response to a step of a promotion: the state afterwards.
-    Promotion(PromotionRecord),
     /// Response to the beginning of a lineage: the lineage afterwards.
     Lineage(LineageRecord),
     /// The entry had no effect, because it was valid only in an earlier term.

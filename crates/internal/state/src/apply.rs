@@ -5,7 +5,7 @@ use stentor_proto::storagepb::log_entry::Op;
 
 use crate::auth::Request;
 use crate::tables::Group;
-use crate::{Answer, Caller, Input, Outcome, alarm, auth, clock, journal, lease, lineage, member, promotion, relayed};
+use crate::{Answer, Caller, Input, Outcome, alarm, auth, clock, journal, lease, lineage, member, relayed};
 
 /// Evaluates one entry. Refusing an entry is a valid outcome: the entry then has no effect. After an error, the whole
 /// group must be discarded.
@@ -55,7 +55,6 @@ fn run(group: &mut Group<'_>, op: &Op) -> Result<Answer, Error> {
         Op::Relayed(relayed) => relayed::apply(group, relayed),
         Op::ClockJump(jump) => Ok(clock::jump(group, *jump)),
         Op::JournalCursor(cursor) => Ok(journal::advance(group, *cursor)),
-        Op::Promotion(step) => promotion::apply(group, step),
         Op::BeginLineage(begin) => lineage::apply(group, begin),
     }
 }

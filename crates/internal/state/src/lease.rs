@@ -1,7 +1,7 @@
 //! Leases. Their expiry is decided elsewhere, since the state machine has no clock.
 
 use prost::Message;
-use rpds::{HashTrieMapSync, HashTrieSetSync};
+use rpds::HashTrieMapSync;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::{Error, LeaseId};
 use stentor_proto::EtcdError;
@@ -28,10 +28,10 @@ pub struct Lease {
 }
 
 impl Lease {
-    fn record(&self, id: LeaseId, inherited: bool) -> (Vec<u8>, Vec<u8>) {
+    fn record(&self, id: LeaseId) -> (Vec<u8>, Vec<u8>) {
         // 0 means that there was no checkpoint.
         let remaining_seconds = self.remaining_seconds.unwrap_or(0);
-        let record = LeaseRecord { id: id.get(), ttl_seconds: self.ttl_seconds, remaining_seconds, inherited };
+        let record = LeaseRecord { id: id.get(), ttl_seconds: self.ttl_seconds, remaining_seconds };
         (key(id), record.encode_to_vec())
     }
 }
@@ -44,7 +44,6 @@ fn key(id: LeaseId) -> Vec<u8> {
 #[derive(Clone, Debug, Default)]
 pub struct Leases {
     by_id: HashTrieMapSync<LeaseId, Lease>,
-    inherited: HashTrieSetSync<LeaseId>,
 }
 
 impl Leases {
@@ -68,20 +67,9 @@ impl Leases {
         self.by_id.is_empty()
     }
 
-    /// Iterates over the inherited leases, in no particular order. They don't expire, since the source of this promoted
-    /// relay may still renew them.
-    pub fn inherited(&self) -> impl ExactSizeIterator<Item = LeaseId> {
-        self.inherited.iter().copied()
-    }
-
-    /// Returns whether a lease is [inherited](Leases::inherited).
-    pub fn is_inherited(&self, id: LeaseId) -> bool {
-        self.inherited.contains(&id)
-    }
-
-    /// Returns all records. Only the cluster that was promoted has inherited leases.
-    pub(crate) fn records(&self, is_same_cluster: bool) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        self.iter().map(move |(id, lease)| lease.record(id, is_same_cluster && self.is_inherited(id)))
+    /// Returns all records.
+    pub(crate) fn records(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+        self.iter().map(|(id, lease)| lease.record(id))
     }
 }
 
@@ -94,9 +82,6 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Leases, Error> {
             id,
             Lease { ttl_seconds: record.ttl_seconds, remaining_seconds: remaining(record.remaining_seconds) },
         );
-        if record.inherited {
-            leases.inherited.insert_mut(id);
-        }
         Some(())
     })?;
     Ok(leases)
@@ -118,40 +103,9 @@ pub(crate) fn grant(group: &mut Group<'_>, request: &LeaseGrantRequest) -> Resul
 }
 
 fn store(group: &mut Group<'_>, id: LeaseId, lease: Lease) {
-    let leases = &mut group.extension.leases;
-    leases.by_id.insert_mut(id, lease);
-    let (key, value) = lease.record(id, leases.is_inherited(id));
+    group.extension.leases.by_id.insert_mut(id, lease);
+    let (key, value) = lease.record(id);
     group.put_record(key, value);
-}
-
-/// Adds a lease of another cluster, which may still renew it if it `is_inherited`.
-pub(crate) fn import(group: &mut Group<'_>, record: &LeaseRecord, is_inherited: bool) {
-    let Some(id) = LeaseId::new(record.id) else { return };
-    if is_inherited {
-        group.extension.leases.inherited.insert_mut(id);
-    }
-    store(group, id, Lease { ttl_seconds: record.ttl_seconds, remaining_seconds: remaining(record.remaining_seconds) });
-}
-
-/// Lets these leases expire, if they are inherited.
-pub(crate) fn release(group: &mut Group<'_>, ids: &[i64]) {
-    for id in ids.iter().copied().filter_map(LeaseId::new) {
-        let leases = &mut group.extension.leases;
-        if leases.inherited.remove_mut(&id)
-            && let Some(&lease) = leases.get(id)
-        {
-            store(group, id, lease);
-        }
-    }
-}
-
-/// Lets all inherited leases expire after their full TTL, since the source may have renewed them a moment ago.
-pub(crate) fn detach(group: &mut Group<'_>) {
-    for &id in &std::mem::take(&mut group.extension.leases.inherited) {
-        if let Some(&lease) = group.extension.leases.get(id) {
-            store(group, id, Lease { remaining_seconds: None, ..lease });
-        }
-    }
 }
 
 /// Revokes a lease and deletes its keys.
@@ -160,7 +114,6 @@ pub(crate) fn revoke(group: &mut Group<'_>, id: i64) -> Result<Answer, Error> {
     if !group.extension.leases.by_id.remove_mut(&id) {
         return Err(EtcdError::LeaseNotFound.into());
     }
-    group.extension.leases.inherited.remove_mut(&id);
     group.delete_record(key(id));
     let (revision, deleted) = group.delete_attached(id)?;
     Ok(Answer::LeaseRevoke { revision, deleted })

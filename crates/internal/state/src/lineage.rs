@@ -6,7 +6,6 @@
 //! | a new cluster of several | the first member that publishes itself |
 //! | a restore | [`Store::mark_restored`], and then the first `BeginLineage` |
 //! | `--force-new-cluster`, salvage | [`Store::fork`], and then the `BeginLineage` of that fork |
-//! | a forced promotion | the entry that completes it |
 //! | older copies on most voters | the first `BeginLineage` that names the present lineage as its parent |
 
 use prost::Message;
@@ -151,14 +150,6 @@ pub(crate) fn begin_first(group: &mut Group<'_>, id: u64) {
     if id != 0 && group.extension.lineage == LineageRecord::default() {
         set(group, id, 0);
     }
-}
-
-/// Begins the lineage `id` in a running cluster, whose members all apply this entry. Revisions continue above all that
-/// clients may have seen by `unix_ms`, and the earlier ones are compacted. Both numbers must come from the entry.
-pub(crate) fn begin_next(group: &mut Group<'_>, id: u64, unix_ms: u64) -> Result<(), Error> {
-    let parent = group.extension.lineage.id;
-    set(group, id.max(1), parent);
-    bump(group, unix_ms)
 }
 
 fn set(group: &mut Group<'_>, id: u64, parent: u64) {

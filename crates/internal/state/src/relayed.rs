@@ -5,7 +5,6 @@
 
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
-use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::storagepb::{Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 
@@ -33,10 +32,6 @@ pub(crate) fn refuse(group: &Group<'_>, op: &Op) -> Option<EtcdError> {
 
 /// Applies changes of the source.
 pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<Answer, Error> {
-    if group.extension.promotion.phase() == Phase::Promoted {
-        // The entry was proposed before the promotion.
-        return Err(EtcdError::NotLeader.into());
-    }
     if !group.extension.is_relay {
         if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
             return Err(Error::bug("a store with keys of its own can't become a relay"));

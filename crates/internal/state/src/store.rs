@@ -5,7 +5,7 @@ use stentor_mvcc::engine::Engine;
 use stentor_mvcc::{Error, LogPosition, Options, work};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::CompactionRequest;
-use stentor_proto::storagepb::{LogEntry, PromotionRecord, log_entry::Op};
+use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 
 use crate::apply::evaluate;
 use crate::{Answer, Caller, Outcome, Tables, View, version};
@@ -101,11 +101,6 @@ impl Store {
     /// Returns the [cluster version](version). Faster than [`View::version`] of a new view.
     pub fn version(&self) -> u32 {
         self.mvcc.peek(|published| published.extension.version)
-    }
-
-    /// Returns the state of the promotion of a relay.
-    pub fn promotion(&self) -> PromotionRecord {
-        self.mvcc.peek(|published| published.extension.promotion)
     }
 
     /// Applies log entries in order, as one group: in a single batch with a single sync (if the store is responsible

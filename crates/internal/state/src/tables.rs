@@ -6,10 +6,10 @@ use bytes::Bytes;
 use prost::Message;
 use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::{Error, Extension, LeaseId};
-use stentor_proto::storagepb::{ClockJumps, ForkRecord, JournalCursor, LineageRecord, PromotionRecord};
+use stentor_proto::storagepb::{ClockJumps, ForkRecord, JournalCursor, LineageRecord};
 
 use crate::alarm::Alarms;
-use crate::{Auth, Leases, Members, alarm, auth, clock, journal, lease, lineage, member, promotion, relayed, version};
+use crate::{Auth, Leases, Members, alarm, auth, clock, journal, lease, lineage, member, relayed, version};
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
 ///
@@ -23,7 +23,6 @@ pub struct Tables {
     pub(crate) clock: Arc<ClockJumps>,
     /// The keys are copies of those of another cluster, which has their leases.
     pub(crate) is_relay: bool,
-    pub(crate) promotion: PromotionRecord,
     pub(crate) lineage: LineageRecord,
     pub(crate) fork: Option<ForkRecord>,
     pub(crate) journal: Option<JournalCursor>,
@@ -48,11 +47,10 @@ impl Tables {
     pub(crate) fn records(&self, purpose: Purpose) -> Vec<(Vec<u8>, Vec<u8>)> {
         let is_for_member = purpose == Purpose::Member;
         let members = self.members.records().filter(|_| is_for_member);
-        let rows = self.leases.records(is_for_member).chain(self.alarms.records()).chain(members);
+        let rows = self.leases.records().chain(self.alarms.records()).chain(members);
         let singles = [
             (clock::KEY, self.clock.encode_to_vec(), !self.clock.jumps.is_empty()),
             (relayed::KEY, Vec::new(), self.is_relay),
-            (promotion::KEY, self.promotion.encode_to_vec(), is_for_member && self.promotion != Default::default()),
             (lineage::KEY, self.lineage.encode_to_vec(), is_for_member && self.lineage != Default::default()),
             (journal::KEY, self.journal.unwrap_or_default().encode_to_vec(), is_for_member && self.journal.is_some()),
             // Backups have the version too, since their records may need it.
@@ -74,7 +72,6 @@ impl Extension for Tables {
             auth: Arc::new(auth::load(engine)?),
             clock: Arc::new(load_record(engine, clock::KEY)?.unwrap_or_default()),
             is_relay: relayed::load(engine)?,
-            promotion: promotion::load(engine)?,
             lineage: lineage::lineage(engine)?,
             fork: load_record(engine, lineage::FORK_KEY)?,
             journal: journal::journal_cursor(engine)?,

@@ -9,7 +9,7 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
 
 use crate::tables::Group;
-use crate::{alarm, auth, clock, identity, journal, lease, lineage, member, promotion, relayed};
+use crate::{alarm, auth, clock, identity, journal, lease, lineage, member, relayed};
 
 /// The highest cluster version that this program supports.
 pub const SUPPORTED: u32 = 1;
@@ -31,7 +31,6 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
         | lineage::KEY
         | lineage::FORK_KEY
         | relayed::KEY
-        | promotion::KEY
         | auth::STATE_KEY => Some(1),
         _ if is_row(&[lease::PREFIX, alarm::PREFIX, member::PREFIX, member::REMOVED_PREFIX]) => Some(1),
         _ if is_row(&[auth::USER_PREFIX, auth::ROLE_PREFIX]) => Some(1),

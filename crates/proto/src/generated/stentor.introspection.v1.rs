@@ -103,7 +103,7 @@ pub struct Coverage {
     /// all members of the cluster, by name
     #[prost(message, repeated, tag = "1")]
     pub members: ::prost::alloc::vec::Vec<CoveredMember>,
-    /// these are the members of a relay
+    /// the server is a relay
     #[prost(bool, tag = "2")]
     #[cfg_attr(
         feature = "serde",
@@ -490,7 +490,7 @@ pub struct ReplicationResponse {
     >,
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<MemberProgress>,
-    /// changes with every restore, --force-new-cluster, forced promotion and salvage, even if the cluster id doesn't
+    /// changes with every restore, --force-new-cluster and salvage, even if the cluster id doesn't
     #[prost(uint64, tag = "3")]
     pub lineage_id: u64,
     /// says which kinds of data the cluster may have; rises when all members support a higher one

@@ -4,7 +4,7 @@
 pub struct PeerCall {
     #[prost(message, optional, tag = "1")]
     pub sender: ::core::option::Option<Sender>,
-    #[prost(oneof = "peer_call::Request", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "peer_call::Request", tags = "2, 3, 4, 5, 6, 7, 8, 10, 11")]
     pub request: ::core::option::Option<peer_call::Request>,
 }
 /// Nested message and enum types in `PeerCall`.
@@ -31,9 +31,6 @@ pub mod peer_call {
         /// Returns the hash of history up to a revision, to compare members.
         #[prost(message, tag = "8")]
         HashKv(super::HashKvRequest),
-        /// Returns whether the member reaches its source, and which leases it renews there. A promotion checks this.
-        #[prost(message, tag = "9")]
-        ReachesSource(super::Empty),
         /// Returns the answer to an encoded Question about what only the receiver knows, such as its watchers.
         #[prost(bytes, tag = "10")]
         Ask(::prost::bytes::Bytes),
@@ -51,7 +48,7 @@ pub struct PeerReply {
     #[prost(string, tag = "15")]
     pub message: ::prost::alloc::string::String,
     /// missing if the call has failed
-    #[prost(oneof = "peer_reply::Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "peer_reply::Response", tags = "1, 2, 3, 4, 5, 6, 7, 9")]
     pub response: ::core::option::Option<peer_reply::Response>,
 }
 /// Nested message and enum types in `PeerReply`.
@@ -74,8 +71,6 @@ pub mod peer_reply {
         Done(super::Empty),
         #[prost(message, tag = "7")]
         HashKv(super::HashKvResponse),
-        #[prost(message, tag = "8")]
-        ReachesSource(super::ReachesSourceResponse),
         #[prost(bytes, tag = "9")]
         Ask(::prost::bytes::Bytes),
     }
@@ -499,15 +494,6 @@ pub struct RaftSnapshot {
     pub voters: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "4")]
     pub learners: ::prost::alloc::vec::Vec<u64>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReachesSourceResponse {
-    /// true if the source has answered the last periodic call
-    #[prost(bool, tag = "1")]
-    pub reaches: bool,
-    /// leases whose current TTL was granted or renewed through this member
-    #[prost(int64, repeated, tag = "16")]
-    pub forwarded_leases: ::prost::alloc::vec::Vec<i64>,
 }
 /// Generated client implementations.
 #[cfg(feature = "client")]

@@ -3,26 +3,26 @@
 pub struct StatusRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusResponse {
-    /// has the revision of this member
+    /// has the revision of this relay
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<
         super::super::super::etcdserverpb::ResponseHeader,
     >,
     #[prost(enumeration = "status_response::State", tag = "2")]
     pub state: i32,
-    /// endpoints of the source; empty after a promotion
+    /// endpoints of the source
     #[prost(string, repeated, tag = "3")]
     pub source: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// newest known revision of the source; after a promotion, the last one that was copied
+    /// newest known revision of the source
     #[prost(int64, tag = "4")]
     pub source_revision: i64,
-    /// number of known revisions that this member lacks
+    /// number of known revisions that this relay lacks
     #[prost(uint64, tag = "5")]
     pub lag_revisions: u64,
-    /// time since this member learned of the oldest revision that it lacks, or since it lost the source
+    /// time since this relay learned of the oldest revision that it lacks, or since it lost the source
     #[prost(uint64, tag = "6")]
     pub lag_ms: u64,
-    /// number of watchers that this member serves
+    /// number of watchers that this relay serves
     #[prost(uint64, tag = "7")]
     pub watchers: u64,
     /// size of the changes copied since the process started
@@ -31,9 +31,6 @@ pub struct StatusResponse {
     /// size of the events sent to watchers since the process started
     #[prost(uint64, tag = "9")]
     pub sent_bytes: u64,
-    /// number of leases that don't expire, because the source may still renew them after a promotion
-    #[prost(uint64, tag = "10")]
-    pub inherited_leases: u64,
 }
 /// Nested message and enum types in `StatusResponse`.
 pub mod status_response {
@@ -54,15 +51,8 @@ pub mod status_response {
         Starting = 0,
         Relaying = 1,
         Disconnected = 2,
-        /// writes wait for a promotion
-        Promoting = 3,
-        /// a promotion has failed, and the source may still refuse writes
-        Aborting = 4,
-        Promoted = 5,
-        /// the source has a CORRUPT alarm: another relay has taken over from it, or it is damaged
-        Fenced = 6,
         /// the copy is being compared with the source, which answers linearizable reads meanwhile
-        Verifying = 7,
+        Verifying = 3,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -74,10 +64,6 @@ pub mod status_response {
                 Self::Starting => "STARTING",
                 Self::Relaying => "RELAYING",
                 Self::Disconnected => "DISCONNECTED",
-                Self::Promoting => "PROMOTING",
-                Self::Aborting => "ABORTING",
-                Self::Promoted => "PROMOTED",
-                Self::Fenced => "FENCED",
                 Self::Verifying => "VERIFYING",
             }
         }
@@ -87,87 +73,11 @@ pub mod status_response {
                 "STARTING" => Some(Self::Starting),
                 "RELAYING" => Some(Self::Relaying),
                 "DISCONNECTED" => Some(Self::Disconnected),
-                "PROMOTING" => Some(Self::Promoting),
-                "ABORTING" => Some(Self::Aborting),
-                "PROMOTED" => Some(Self::Promoted),
-                "FENCED" => Some(Self::Fenced),
                 "VERIFYING" => Some(Self::Verifying),
                 _ => None,
             }
         }
     }
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PromoteRequest {
-    /// only run the checks
-    #[prost(bool, tag = "1")]
-    pub dry_run: bool,
-    /// promote even if the source doesn't answer; changes that were not copied are lost
-    #[prost(bool, tag = "2")]
-    pub force: bool,
-    /// TTL of the leases that a forced promotion knows only from their keys; required with `force`
-    #[prost(int64, tag = "3")]
-    pub lease_ttl_seconds: i64,
-}
-#[cfg_attr(feature = "serde", derive(serde::Serialize))]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PromoteResponse {
-    #[prost(message, optional, tag = "1")]
-    #[cfg_attr(
-        feature = "serde",
-        serde(skip_serializing_if = "crate::serialize::is_empty")
-    )]
-    pub header: ::core::option::Option<
-        super::super::super::etcdserverpb::ResponseHeader,
-    >,
-    /// an earlier call has promoted the cluster; only `revision` and `fence_id` are set
-    #[prost(bool, tag = "2")]
-    pub already_promoted: bool,
-    /// the source didn't answer
-    #[prost(bool, tag = "3")]
-    pub forced: bool,
-    /// last revision that was copied from the source
-    #[prost(int64, tag = "4")]
-    pub revision: i64,
-    /// revision at which a forced promotion has continued; all earlier ones are compacted
-    #[prost(int64, tag = "13")]
-    pub lineage_revision: i64,
-    /// member id in the CORRUPT alarm that was raised at the source; 0 if there is none
-    #[prost(uint64, tag = "5")]
-    pub fence_id: u64,
-    #[prost(uint64, tag = "6")]
-    pub keys: u64,
-    #[prost(uint64, tag = "7")]
-    pub leases: u64,
-    #[prost(uint64, tag = "8")]
-    pub users: u64,
-    #[prost(uint64, tag = "9")]
-    pub roles: u64,
-    /// time for which writes had to wait
-    #[prost(uint64, tag = "10")]
-    pub pause_ms: u64,
-    /// descriptions of the clients that use the source without this relay; `warnings` says which can't be seen
-    #[prost(string, repeated, tag = "12")]
-    pub source_clients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// consequences that the operator should know
-    #[prost(string, repeated, tag = "11")]
-    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DetachRequest {
-    /// detach even if the source still answers
-    #[prost(bool, tag = "1")]
-    pub force: bool,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DetachResponse {
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<
-        super::super::super::etcdserverpb::ResponseHeader,
-    >,
-    /// number of leases that were inherited; each of them starts again with its full TTL
-    #[prost(uint64, tag = "2")]
-    pub leases: u64,
 }
 /// Generated client implementations.
 #[cfg(feature = "client")]
@@ -261,7 +171,7 @@ pub mod relay_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns the state of this member. Fails with FAILED_PRECONDITION if it has never been a relay.
+        /// Returns the state of the relay. Other servers don't have this service.
         pub async fn relay_status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -283,54 +193,6 @@ pub mod relay_client {
                 .insert(GrpcMethod::new("stentor.relay.v1.Relay", "RelayStatus"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes the source refuse writes, and continues its history in this cluster. Repeating the call has no effect.
-        pub async fn relay_promote(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PromoteRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PromoteResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.relay.v1.Relay/RelayPromote",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.relay.v1.Relay", "RelayPromote"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Declares that the source of a promoted cluster has stopped for good, so that the leases inherited from it can
-        /// expire. Repeating the call has no effect.
-        pub async fn relay_detach(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DetachRequest>,
-        ) -> std::result::Result<tonic::Response<super::DetachResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/stentor.relay.v1.Relay/RelayDetach",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("stentor.relay.v1.Relay", "RelayDetach"));
-            self.inner.unary(req, path, codec).await
-        }
     }
 }
 /// Generated server implementations.
@@ -347,22 +209,11 @@ pub mod relay_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RelayServer.
     #[async_trait]
     pub trait Relay: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the state of this member. Fails with FAILED_PRECONDITION if it has never been a relay.
+        /// Returns the state of the relay. Other servers don't have this service.
         async fn relay_status(
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
-        /// Makes the source refuse writes, and continues its history in this cluster. Repeating the call has no effect.
-        async fn relay_promote(
-            &self,
-            request: tonic::Request<super::PromoteRequest>,
-        ) -> std::result::Result<tonic::Response<super::PromoteResponse>, tonic::Status>;
-        /// Declares that the source of a promoted cluster has stopped for good, so that the leases inherited from it can
-        /// expire. Repeating the call has no effect.
-        async fn relay_detach(
-            &self,
-            request: tonic::Request<super::DetachRequest>,
-        ) -> std::result::Result<tonic::Response<super::DetachResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct RelayServer<T> {
@@ -468,92 +319,6 @@ pub mod relay_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RelayStatusSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.relay.v1.Relay/RelayPromote" => {
-                    #[allow(non_camel_case_types)]
-                    struct RelayPromoteSvc<T: Relay>(pub Arc<T>);
-                    impl<T: Relay> tonic::server::UnaryService<super::PromoteRequest>
-                    for RelayPromoteSvc<T> {
-                        type Response = super::PromoteResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PromoteRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Relay>::relay_promote(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RelayPromoteSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/stentor.relay.v1.Relay/RelayDetach" => {
-                    #[allow(non_camel_case_types)]
-                    struct RelayDetachSvc<T: Relay>(pub Arc<T>);
-                    impl<T: Relay> tonic::server::UnaryService<super::DetachRequest>
-                    for RelayDetachSvc<T> {
-                        type Response = super::DetachResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DetachRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Relay>::relay_detach(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RelayDetachSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

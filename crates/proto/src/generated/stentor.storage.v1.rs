@@ -20,7 +20,7 @@ pub struct LogEntry {
     pub records_user: bool,
     #[prost(
         oneof = "log_entry::Op",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 28, 29"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 22, 28, 29"
     )]
     pub op: ::core::option::Option<log_entry::Op>,
 }
@@ -54,8 +54,6 @@ pub mod log_entry {
         Auth(super::AuthChange),
         #[prost(message, tag = "20")]
         Relayed(super::Relayed),
-        #[prost(message, tag = "21")]
-        Promotion(super::PromotionStep),
         #[prost(message, tag = "22")]
         BeginLineage(super::BeginLineage),
         #[prost(message, tag = "28")]
@@ -154,141 +152,6 @@ pub struct Relayed {
     /// history below this revision becomes unreadable; 0 changes nothing
     #[prost(int64, tag = "3")]
     pub compacted: i64,
-}
-/// Step in the promotion of a relay. It has no effect unless it fits the current phase. An attempt is identified by
-/// its fence id: the member id in the alarm that makes the source refuse writes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PromotionStep {
-    #[prost(oneof = "promotion_step::Step", tags = "1, 2, 3, 4, 5, 16, 17")]
-    pub step: ::core::option::Option<promotion_step::Step>,
-}
-/// Nested message and enum types in `PromotionStep`.
-pub mod promotion_step {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Step {
-        /// starts the attempt with this fence id, before the alarm is raised
-        #[prost(fixed64, tag = "1")]
-        Begin(u64),
-        #[prost(message, tag = "2")]
-        Complete(super::Takeover),
-        /// ends an attempt, before the alarm is disarmed
-        #[prost(fixed64, tag = "3")]
-        Abort(u64),
-        /// the alarm of an aborted attempt was disarmed
-        #[prost(fixed64, tag = "4")]
-        Resume(u64),
-        /// the copy can't be continued; the value is ignored
-        #[prost(bool, tag = "5")]
-        Discard(bool),
-        /// these inherited leases have expired at the source
-        #[prost(message, tag = "16")]
-        Release(super::LeaseIds),
-        /// the source has stopped for good, so it renews no lease; the value is ignored
-        #[prost(bool, tag = "17")]
-        Detach(bool),
-    }
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LeaseIds {
-    #[prost(int64, repeated, tag = "1")]
-    pub ids: ::prost::alloc::vec::Vec<i64>,
-}
-/// State of the source that a relay needs in addition to the keys.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Takeover {
-    /// 0 if the promotion is forced
-    #[prost(fixed64, tag = "1")]
-    pub fence_id: u64,
-    /// last revision of the source; ignored if the promotion is forced
-    #[prost(int64, tag = "2")]
-    pub revision: i64,
-    /// last known term of the source
-    #[prost(uint64, tag = "3")]
-    pub source_term: u64,
-    #[prost(message, repeated, tag = "4")]
-    pub leases: ::prost::alloc::vec::Vec<LeaseRecord>,
-    /// TTL of leases that have keys, but are missing from `leases`
-    #[prost(int64, tag = "5")]
-    pub unknown_ttl_seconds: i64,
-    #[prost(message, optional, tag = "6")]
-    pub auth: ::core::option::Option<AuthRecord>,
-    #[prost(message, repeated, tag = "7")]
-    pub users: ::prost::alloc::vec::Vec<UserRecord>,
-    #[prost(message, repeated, tag = "8")]
-    pub roles: ::prost::alloc::vec::Vec<super::super::super::authpb::Role>,
-    /// if the promotion is forced: random id of the new lineage, and the proposer's clock in milliseconds since 1970
-    #[prost(fixed64, tag = "16")]
-    pub lineage_id: u64,
-    #[prost(uint64, tag = "17")]
-    pub unix_ms: u64,
-}
-/// State of the promotion of a relay.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PromotionRecord {
-    #[prost(enumeration = "promotion_record::Phase", tag = "1")]
-    pub phase: i32,
-    /// identifies the latest attempt; 0 after a forced promotion
-    #[prost(fixed64, tag = "2")]
-    pub fence_id: u64,
-    /// last revision and term of the source, once promoted
-    #[prost(int64, tag = "3")]
-    pub revision: i64,
-    #[prost(uint64, tag = "4")]
-    pub source_term: u64,
-    /// first revision of the lineage that a forced promotion has begun; 0 otherwise
-    #[prost(int64, tag = "16")]
-    pub lineage_revision: i64,
-}
-/// Nested message and enum types in `PromotionRecord`.
-pub mod promotion_record {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum Phase {
-        /// also the phase of a store that has never been a relay
-        Relaying = 0,
-        Promoting = 1,
-        Aborting = 2,
-        /// final: the store has changes of its own
-        Promoted = 3,
-        /// final: the store can be removed
-        Outdated = 4,
-    }
-    impl Phase {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Relaying => "RELAYING",
-                Self::Promoting => "PROMOTING",
-                Self::Aborting => "ABORTING",
-                Self::Promoted => "PROMOTED",
-                Self::Outdated => "OUTDATED",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "RELAYING" => Some(Self::Relaying),
-                "PROMOTING" => Some(Self::Promoting),
-                "ABORTING" => Some(Self::Aborting),
-                "PROMOTED" => Some(Self::Promoted),
-                "OUTDATED" => Some(Self::Outdated),
-                _ => None,
-            }
-        }
-    }
 }
 /// Change of users, roles or authentication, or a login. Contains password hashes, but no passwords.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -448,9 +311,6 @@ pub struct LeaseRecord {
     /// remaining time at the last checkpoint; 0 if there was none since the lease was granted or renewed
     #[prost(int64, tag = "3")]
     pub remaining_seconds: i64,
-    /// the source of a promoted relay may still renew the lease, so it doesn't expire here
-    #[prost(bool, tag = "16")]
-    pub inherited: bool,
 }
 /// Identity of a store, written when it is created.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -118,19 +118,21 @@ pub enum Handling {
     Watch,
     /// Forwarded. The answer is held back until local reads see the write.
     Write,
-    /// A write that waits for other clients, and can be repeated.
+    /// A write that waits for other clients.
     WaitingWrite,
     /// Forwarded, and then applied to the local history too.
     Compaction,
     /// Forwarded.
     Forward,
-    /// Forwarded unless the source is fenced: a linearizable read.
-    ForwardRead,
-    /// Forwarded to the source. The relay records the id of the granted lease.
-    Grant,
+    /// Refused: the method administers the source's members, and a relay never changes how its source runs.
+    Refused,
+    /// Forwarded if it lists alarms, and refused if it changes them.
+    Alarm,
+    /// Answered with the relay alone, so that clients which take their endpoints from the list stay.
+    MemberList,
     /// Forwarded after the copy was compared with the source, so that the source's hash stands for both.
     Hash,
-    /// Forwarded: a change of users or roles, which the source accepts even after a promotion.
+    /// Forwarded: a change of users or roles, after which the permissions of watchers are checked again.
     AccountChange,
     /// Forwarded: one request with an endless stream of responses.
     ForwardStream,

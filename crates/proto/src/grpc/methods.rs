@@ -44,7 +44,7 @@ pub static METHODS: &[Method] = methods! {
         "Watch" BidiStream ByService Reads IfAllowed Watch ["watch"]
     }
     "etcdserverpb.Lease" {
-        "LeaseGrant"      Unary      User Always   Refuses Grant           ["lease/grant"]
+        "LeaseGrant"      Unary      User Always   Refuses Forward         ["lease/grant"]
         // For a relay this is a write, since it deletes the keys of the lease.
         "LeaseRevoke"     Unary      User Always   Refuses Write           ["lease/revoke", "kv/lease/revoke"]
         "LeaseKeepAlive"  BidiStream User Refusals Refuses ForwardRenewals ["lease/keepalive"]
@@ -52,23 +52,23 @@ pub static METHODS: &[Method] = methods! {
         "LeaseLeases"     Unary      User Reads    Refuses Forward         ["lease/leases", "kv/lease/leases"]
     }
     "etcdserverpb.Cluster" {
-        "MemberAdd"     Unary Administrator Always Refuses Forward ["cluster/member/add"]
-        "MemberRemove"  Unary Administrator Always Refuses Forward ["cluster/member/remove"]
-        "MemberUpdate"  Unary Administrator Always Refuses Forward ["cluster/member/update"]
-        "MemberList"    Unary User          Reads  Refuses Forward ["cluster/member/list"]
-        "MemberPromote" Unary Administrator Always Refuses Forward ["cluster/member/promote"]
+        "MemberAdd"     Unary Administrator Always Refuses Refused    ["cluster/member/add"]
+        "MemberRemove"  Unary Administrator Always Refuses Refused    ["cluster/member/remove"]
+        "MemberUpdate"  Unary Administrator Always Refuses Refused    ["cluster/member/update"]
+        "MemberList"    Unary User          Reads  Refuses MemberList ["cluster/member/list"]
+        "MemberPromote" Unary Administrator Always Refuses Refused    ["cluster/member/promote"]
     }
     "etcdserverpb.Maintenance" {
         // Changing alarms needs the role `root`, which is checked when the change is applied.
-        "Alarm"      Unary        User          Always Refuses Forward        ["maintenance/alarm"]
+        "Alarm"      Unary        User          Always Refuses Alarm          ["maintenance/alarm"]
         "Status"     Unary        User          Reads  Serves  Local          ["maintenance/status"]
         "Defragment" Unary        Administrator Always Refuses Administration ["maintenance/defragment"]
         "Hash"       Unary        Administrator Reads  Refuses Hash           ["maintenance/hash"]
         "HashKV"     Unary        Administrator Reads  Refuses Hash           ["maintenance/hashkv"]
         // Audited because it copies everything. Forwarded because a relay doesn't have the leases and users.
         "Snapshot"   ServerStream Administrator Always Serves  ForwardLarge   ["maintenance/snapshot"]
-        "MoveLeader" Unary        Administrator Always Refuses Forward        ["maintenance/transfer-leadership"]
-        "Downgrade"  Unary        Administrator Always Refuses Forward        ["maintenance/downgrade"]
+        "MoveLeader" Unary        Administrator Always Refuses Refused        ["maintenance/transfer-leadership"]
+        "Downgrade"  Unary        Administrator Always Refuses Refused        ["maintenance/downgrade"]
     }
     "etcdserverpb.Auth" {
         "AuthEnable"           Unary Administrator Always Refuses AccountChange ["auth/enable"]
@@ -96,7 +96,7 @@ pub static METHODS: &[Method] = methods! {
     "v3electionpb.Election" {
         "Campaign" Unary        User Always Serves WaitingWrite  ["election/campaign"]
         "Proclaim" Unary        User Always Serves Write         ["election/proclaim"]
-        "Leader"   Unary        User Reads  Serves ForwardRead   ["election/leader"]
+        "Leader"   Unary        User Reads  Serves Forward       ["election/leader"]
         "Observe"  ServerStream User Reads  Serves ForwardStream ["election/observe"]
         "Resign"   Unary        User Always Serves Write         ["election/resign"]
     }
@@ -119,10 +119,7 @@ pub static METHODS: &[Method] = methods! {
         "Search"   Unary ByService Reads Serves ForwardLarge ["history/search"]
     }
     "stentor.relay.v1.Relay" {
-        "RelayStatus"  Unary User          Reads  Serves Local []
-        // The promotion checks the caller, since a forced one can't ask the source.
-        "RelayPromote" Unary Administrator Always Serves Local []
-        "RelayDetach"  Unary Administrator Always Serves Local []
+        "RelayStatus" Unary User Reads Serves Local []
     }
     "grpc.health.v1.Health" {
         "Check" Unary        Public Never Serves Local []
@@ -142,10 +139,8 @@ pub const SLOW_BY_DESIGN: &[&str] = &[
     // These wait for other clients.
     "Lock",
     "Campaign",
-    // These wait for an election, or for another cluster.
+    // This waits for an election.
     "MoveLeader",
-    "RelayPromote",
-    "RelayDetach",
     // These work through the whole store, or can wait for that.
     "Compact",
     "Defragment",
@@ -229,6 +224,6 @@ mod tests {
         assert_eq!(paths.iter().collect::<HashSet<_>>().len(), paths.len());
         let without: Vec<_> =
             own_methods().filter(|method| method.json_paths.is_empty()).map(|method| method.name).collect();
-        assert_eq!(without, ["RangeStream", "RelayStatus", "RelayPromote", "RelayDetach"]);
+        assert_eq!(without, ["RangeStream", "RelayStatus"]);
     }
 }

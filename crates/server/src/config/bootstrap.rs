@@ -29,10 +29,9 @@ pub(super) fn relax_if_done(values: &mut Values, warnings: &mut Vec<String>) {
 
 #[cfg(feature = "rocksdb")]
 fn is_done(values: &Values) -> bool {
-    use crate::data_dir::{LOG, knows_members};
+    use crate::data_dir::knows_members;
     let (data_dir, wal_dir) = super::build::directories(values);
-    let copy = data_dir.join(super::relay::COPY);
-    knows_members(&data_dir, &wal_dir) || knows_members(&copy, &copy.join(LOG))
+    knows_members(&data_dir, &wal_dir)
 }
 
 #[cfg(not(feature = "rocksdb"))]

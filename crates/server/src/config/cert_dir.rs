@@ -20,7 +20,7 @@ const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
 /// Sets the flags that follow from `--cert-dir`, unless they are given.
-pub(super) fn derive(values: &mut Values, is_relay: bool) -> Result<(), ConfigError> {
+pub(super) fn derive(values: &mut Values) -> Result<(), ConfigError> {
     let Some(directory) = values.path("cert-dir") else { return Ok(()) };
     for side in ["", "peer-"] {
         for (flag, file) in [("cert-file", "tls.crt"), ("key-file", "tls.key"), ("trusted-ca-file", "ca.crt")] {
@@ -31,7 +31,7 @@ pub(super) fn derive(values: &mut Values, is_relay: bool) -> Result<(), ConfigEr
         fill(values, "peer-cert-allowed-cn", MEMBER_NAME);
     }
     let hosts = certified_hosts(Path::new(values.text("peer-cert-file")))?;
-    derive_urls(values, &hosts, is_relay)
+    derive_urls(values, &hosts)
 }
 
 /// Sets a flag unless it has a value. An empty one doesn't count: it is left over from a template, and must not turn
@@ -52,7 +52,7 @@ fn certified_hosts(_: &Path) -> Result<Vec<String>, ConfigError> {
 }
 
 /// Sets the name and the URLs of a member whose certificate names these hosts.
-fn derive_urls(values: &mut Values, hosts: &[String], is_relay: bool) -> Result<(), ConfigError> {
+fn derive_urls(values: &mut Values, hosts: &[String]) -> Result<(), ConfigError> {
     let Some(first_host) = hosts.iter().find(|host| !is_shared(host) && !host.contains('*')).or(hosts.first()) else {
         return Err(refused!(
             "--cert-dir: the certificate names no host: use the directory of a member, not that of a client"
@@ -73,7 +73,7 @@ fn derive_urls(values: &mut Values, hosts: &[String], is_relay: bool) -> Result<
     }
     let ports: BTreeSet<_> = peers.iter().map(Url::port).collect();
     let listen: Vec<_> = ports.into_iter().map(|port| https("0.0.0.0", port)).collect();
-    values.derive("listen-peer-urls", &if is_relay && cluster.is_empty() { String::new() } else { listen.join(",") });
+    values.derive("listen-peer-urls", &listen.join(","));
 
     let mut port = CLIENT_PORT;
     for flag in ["listen-client-urls", "advertise-client-urls"].into_iter().filter(|flag| values.is_given(flag)) {

@@ -52,7 +52,7 @@ impl Embedding {
         let is_relay = values.has("source");
         peer_address.map_or(Ok(()), |address| use_peer_socket(&mut values, address))?;
         journal::check_flags(&values, is_relay)?;
-        cert_dir::derive(&mut values, is_relay)?;
+        cert_dir::derive(&mut values)?;
         derive_client_urls(&mut values)?;
         derive_peer_urls(&mut values)?;
         if !self.is_in_memory {

@@ -384,7 +384,7 @@ fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, Con
         }));
     }
     journal::check_flags(&values, is_relay)?;
-    cert_dir::derive(&mut values, is_relay)?;
+    cert_dir::derive(&mut values)?;
     if !path.is_empty() {
         // On the command line, etcd requires this flag with --listen-client-urls, but not in a file.
         values.derive("advertise-client-urls", flags::default("advertise-client-urls"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stentor_node::AutoCompaction;
 
-use super::error::{ConfigError, usage};
+use super::error::{ConfigError, refused, usage};
 use super::values::{Values, list};
 use super::{Config, InitialClusterState};
 
@@ -15,9 +15,8 @@ const HISTORY: Duration = Duration::from_secs(600);
 /// Default size of the cache for a copy in memory, where it saves no disk access.
 const CACHE_BYTES_IN_MEMORY: usize = 8 << 20;
 
-/// Subdirectory of the data directory with the copy of the source. It is removed when a new copy is needed,
-/// and keeps the member's data after a promotion.
-pub(crate) const COPY: &str = "node";
+/// Subdirectory of the data directory with the copy of the source.
+pub(crate) const COPY: &str = "relay-copy";
 
 /// Settings of a relay.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,8 +33,6 @@ pub struct RelayConfig {
     pub user: Option<(String, PathBuf)>,
     /// Directory given by `--data-dir`; `None` to keep the copy in memory.
     pub directory: Option<PathBuf>,
-    /// Keep the copy and exit if the source was restored or replaced.
-    pub keeps_diverged_copy: bool,
 }
 
 /// Checks the flags of a relay, and adapts the other settings to it. Returns `config` unchanged for a normal member.
@@ -63,18 +60,19 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
     if config.node.history_retention.is_some() {
         return Err(usage!("a relay reads history from its source: set --history-retention there"));
     }
+    if config.snapshots.is_some() {
+        return Err(usage!(
+            "a relay's copy has no leases or users, so it is no backup: set --snapshot-dir at the source"
+        ));
+    }
     if values.is_given("wal-dir") || config.node.force_new_cluster {
         return Err(usage!("`stentor relay` doesn't support --wal-dir and --force-new-cluster: remove them"));
     }
-    if config.initial_cluster_state != InitialClusterState::New {
+    if config.initial_cluster_state != InitialClusterState::New || config.node.initial_cluster.len() > 1 {
         return Err(usage!(
-            "`stentor relay` can't join a cluster: remove --initial-cluster-state, or, after a promotion, `relay` and \
-             the --source flags"
+            "a relay has no other members: remove --initial-cluster and --initial-cluster-state. For availability, run \
+             several relays behind one name"
         ));
-    }
-    let is_cluster = config.node.initial_cluster.len() > 1;
-    if is_cluster && (!values.has("data-dir") || values.has("prefix")) {
-        return Err(usage!("a relay with several members in --initial-cluster needs --data-dir and no --prefix"));
     }
     let pair = |one: &str, other: &str| match (values.path(one), values.path(other)) {
         (Some(first), Some(second)) => Ok(Some((first, second))),
@@ -82,6 +80,9 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
         _ => Err(usage!("--{one} and --{other} are needed together")),
     };
     let identity = pair("source-cert-file", "source-key-file")?;
+    if identity.is_some() && !values.bool("lend-source-cert") {
+        ensure_clients_need_certificates(&config)?;
+    }
     let user = pair("source-user", "source-password-file")?.map(|_| values.text("source-user").to_owned());
     let directory = values.path("data-dir");
     let relay = RelayConfig {
@@ -90,14 +91,11 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
         trusted_ca_file: values.path("source-trusted-ca-file"),
         identity,
         user: user.zip(values.path("source-password-file")),
-        keeps_diverged_copy: directory.is_some() && !values.bool("discard-diverged-copy"),
         directory,
     };
-    if !is_cluster && !config.listens_for_peers {
-        config.listen_peer_urls.clear();
-    }
+    config.listen_peer_urls.clear();
     if !values.is_given("auto-compaction-retention") {
-        config.node.auto_compaction = AutoCompaction::UntilPromoted(HISTORY);
+        config.node.auto_compaction = AutoCompaction::Periodic(HISTORY);
     }
     match &relay.directory {
         Some(directory) => {
@@ -115,6 +113,20 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
     Ok(Config { relay: Some(relay), ..config })
 }
 
+/// Refuses a listener on which anyone could use the relay's certificate for the source. Loopback addresses and Unix sockets
+/// count too, since other users of the machine may reach them without being able to read the key.
+fn ensure_clients_need_certificates(config: &Config) -> Result<(), ConfigError> {
+    let verifies_clients = config.client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
+    let mut listeners = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    match listeners.find(|url| !(url.is_secure() && verifies_clients)) {
+        Some(url) => Err(refused!(
+            "clients of {url} need no certificate, so any of them could reach the source with --source-cert-file: listen \
+             only on https:// URLs, with --trusted-ca-file or --cert-dir. If this is intended, set --lend-source-cert"
+        )),
+        None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::tests::{error, ok, run};
@@ -129,6 +141,7 @@ mod tests {
                 .to_string()
                 .contains("--initial-cluster")
         );
+        assert!(error(&["relay", "--source=a:1", "--snapshot-dir=/b"]).to_string().contains("no backup"));
         assert!(error(&["relay", "--source=a:1", "--source-user=u"]).to_string().contains("--source-password-file"));
         let config = ok(&["relay", "--source", "https://a:1, b:2"]);
         assert_eq!(config.relay.unwrap().source, ["https://a:1", "b:2"]);
@@ -146,20 +159,33 @@ mod tests {
     }
 
     #[test]
-    fn only_a_copy_on_disk_is_kept_when_the_source_diverges() {
-        let keeps =
-            |flags: &[&str]| ok(&[&["relay", "--source=a:1"], flags].concat()).relay.unwrap().keeps_diverged_copy;
-        assert!(keeps(&["--data-dir=/d"]) && !keeps(&[]) && !keeps(&["--data-dir=/d", "--discard-diverged-copy"]));
+    fn a_certificate_for_the_source_is_lent_only_on_request() {
+        let relay = ["relay", "--source=https://a:1", "--source-cert-file=c", "--source-key-file=k"];
+        let tls = ["--cert-file=c", "--key-file=k", "--advertise-client-urls=https://b:1"];
+        let secure = "--listen-client-urls=https://0.0.0.0:1";
+        let ca = "--trusted-ca-file=ca";
+        ok(&[&relay[..], &tls, &[secure, ca]].concat());
+        for open in [
+            &[secure][..],
+            &[ca, "--listen-client-urls=http://0.0.0.0:1"],
+            &[ca, "--listen-client-urls=https://0.0.0.0:1,http://127.0.0.1:2"],
+            &[ca, "--listen-client-urls=https://0.0.0.0:1,unix:///run/relay"],
+            &[ca, secure, "--listen-client-http-urls=http://0.0.0.0:2"],
+        ] {
+            let refusal = error(&[&relay[..], &tls, open].concat()).to_string();
+            assert!(refusal.contains("--lend-source-cert"), "{open:?}: {refusal}");
+            ok(&[&relay[..], &tls, open, &["--lend-source-cert"]].concat());
+        }
     }
 
     #[test]
     fn a_relay_keeps_its_copy_in_memory_or_apart_from_other_data() {
         let config = ok(&["relay", "--source=a:1"]);
         assert!(config.node.is_in_memory);
-        assert_eq!(config.node.auto_compaction, AutoCompaction::UntilPromoted(HISTORY));
+        assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(HISTORY));
         let config = ok(&["relay", "--source=a:1", "--data-dir=/d", "--auto-compaction-retention=1h"]);
         assert_eq!(config.relay.unwrap().directory, Some("/d".into()));
-        assert_eq!((config.data_dir, config.wal_dir), ("/d/node".into(), "/d/node/log".into()));
+        assert_eq!((config.data_dir, config.wal_dir), ("/d/relay-copy".into(), "/d/relay-copy/log".into()));
         assert_eq!(config.node.auto_compaction, AutoCompaction::Periodic(Duration::from_secs(3600)));
     }
 }

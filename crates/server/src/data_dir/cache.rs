@@ -14,7 +14,6 @@ use stentor_proto::durable;
 
 use super::files::{self, create_private, unless_missing};
 use super::{Contents, DataDirError, Fault, IfMissing, LOG, aside, history, keep_etcd_out, lock, stores};
-use crate::config::relay::COPY;
 use crate::private;
 
 /// Name of the cache within the data directory.
@@ -41,7 +40,7 @@ impl Cache {
         };
         if contents.awaits_restore() {
             Err(DataDirError::RestoreIntoJournal { path: path.to_path_buf() })
-        } else if contents.is_new() && !path.join(COPY).exists() {
+        } else if contents.is_new() {
             Ok(())
         } else {
             Err(DataDirError::OfRaft { path: path.to_path_buf() })
@@ -125,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_relay_or_a_restore_is_no_cache() {
-        for (name, says) in [(COPY, "relay"), (SNAPSHOT, "stentor journal restore")] {
+        for (name, says) in [(crate::config::relay::COPY, "relay"), (SNAPSHOT, "stentor journal restore")] {
             let folder = tempfile::tempdir().unwrap();
             fs::write(folder.path().join(name), "").unwrap();
             let refused = Cache::lock(folder.path()).err().unwrap().to_string();

@@ -27,8 +27,8 @@ impl Contents {
     /// Looks at a data directory and the directory of its log, which may be missing. Changes nothing.
     ///
     /// # Errors
-    /// Fails if a directory can't be read, if etcd or a newer version has written to it, or if it is a bare store or
-    /// the cache of a journal.
+    /// Fails if a directory can't be read, if etcd or a newer version has written to it, or if it is a bare store,
+    /// the cache of a journal, or the directory of a relay.
     pub(crate) fn of(path: &Path, log: &Path) -> Result<Contents, DataDirError> {
         let unreadable = |directory| move |cause| DataDirError::io(directory, cause).or_wrong_owner(&[path, log]);
         let names = files::names(path).map_err(unreadable(path))?;
@@ -41,14 +41,15 @@ impl Contents {
             has_snapshot: has(SNAPSHOT) || has(TAKEN),
             is_half_moved: has(aside::MOVING),
         };
+        let is_of_member = contents.is_of_member() || contents.has_log;
+        let has_only = |kind: &str| !is_of_member && names.iter().any(|name| name.starts_with(kind));
         let path = path.to_path_buf();
         match contents.member {
-            Found::Directory if contents.holds_keys() || has(COPY) => Err(DataDirError::UsedByEtcd { path }),
+            Found::Directory if contents.holds_keys() => Err(DataDirError::UsedByEtcd { path }),
             Found::Directory => Err(DataDirError::OfEtcd { path }),
             Found::Newer(found) => Err(DataDirError::TooNew { path, found, supported: FORMAT }),
-            _ if !(contents.is_of_member() || contents.has_log) && names.iter().any(|name| name.starts_with(CACHE)) => {
-                Err(DataDirError::OfJournal { path })
-            }
+            _ if has_only(CACHE) => Err(DataDirError::OfJournal { path }),
+            _ if has_only(COPY) => Err(DataDirError::OfRelay { path }),
             // `stentor-watch` would refuse its directory once the files of a member are in it.
             _ if contents.is_new() && has("FORMAT") && has("CURRENT") => Err(DataDirError::OfStore { path }),
             _ => Ok(contents),
@@ -71,8 +72,7 @@ impl Contents {
         self.has_store || self.has_snapshot
     }
 
-    /// Returns whether a member has its data here, or had it. Otherwise the directory may be a relay's, whose copy is in a
-    /// subdirectory.
+    /// Returns whether a member has its data here, or had it.
     pub(crate) fn is_of_member(&self) -> bool {
         self.holds_keys() || self.ownership().is_some()
     }

@@ -8,7 +8,6 @@ use stentor_mvcc::snapshot::RestoreError;
 use stentor_node::RestoredError;
 
 use super::SNAPSHOT;
-use super::copy::PREFIX;
 use super::owner::WrongOwner;
 
 /// Reason why the data directory can't be used.
@@ -46,7 +45,7 @@ pub(crate) enum DataDirError {
     OfJournal { path: PathBuf },
     /// A member on a journal was started on the data of another kind of server.
     #[error(
-        "{path} contains the data of a member that uses Raft, or of a relay, and nothing was changed: remove --journal, \
+        "{path} contains the data of a member that uses Raft, and nothing was changed: remove --journal, \
          or choose another --data-dir. To move the data into the journal, see docs/guides/postgresql.md"
     )]
     OfRaft { path: PathBuf },
@@ -104,15 +103,12 @@ pub(crate) enum DataDirError {
     /// The directory of a relay belongs to a normal member.
     #[error("--data-dir contains the data of a cluster member, which is no copy: choose another directory")]
     OfMember,
-    /// The old copy can't be removed.
-    #[error("can't remove the old copy of the source: {0}")]
-    RemoveCopy(io::Error),
-    /// The copy has other keys than those that `--prefix` selects.
-    #[error("the copy in --data-dir was created with --prefix={0:?}: use that prefix, or a new directory")]
-    OtherPrefix(String),
-    /// The prefix of the copy can't be read or written.
-    #[error("can't use the file `{PREFIX}` in --data-dir, which must contain the --prefix of the copy: {0}")]
-    PrefixFile(io::Error),
+    /// A member was started on the directory of a relay.
+    #[error(
+        "{path} is the directory of a relay, whose copy has no leases or users and can't become a cluster: run `stentor \
+         relay` on it, or choose another --data-dir. To move the source's data, see docs/guides/from-etcd.md"
+    )]
+    OfRelay { path: PathBuf },
     /// The files don't form the data of one member.
     #[error(transparent)]
     Damaged(#[from] Fault),

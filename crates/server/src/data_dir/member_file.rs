@@ -69,8 +69,6 @@ pub(crate) struct Ownership {
     /// Term and index of the floor from the last repair, which must outlast the store.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) floor: Option<(u64, u64)>,
-    /// True if the store is a relay's copy.
-    pub(crate) is_copy: bool,
     /// Peer URLs of the other members.
     pub(crate) others: Vec<String>,
 }
@@ -88,7 +86,6 @@ impl Ownership {
             lineage: None,
             log_id: identity.log_id.map(Id),
             floor: identity.repair.map(|repair| (repair.floor_term, repair.floor_index)),
-            is_copy: false,
             others: urls(&others),
         }
     }
@@ -97,7 +94,7 @@ impl Ownership {
     pub(crate) fn of(node: &Node) -> Ownership {
         let view = node.view();
         let member = Ownership::new(node.identity(), view.members().iter());
-        Ownership { lineage: Id::unless_zero(view.lineage().id), is_copy: view.is_relay(), ..member }
+        Ownership { lineage: Id::unless_zero(view.lineage().id), ..member }
     }
 
     /// Describes the member that a store belongs to, if any. After a crash, this may be outdated.

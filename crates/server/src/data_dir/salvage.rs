@@ -16,7 +16,7 @@ use stentor_node::{BEFORE_FIRST, Environment};
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::member_change::Change;
-use stentor_proto::storagepb::{ForkRecord, Identity, LogEntry, MemberChange, MemberRecord};
+use stentor_proto::storagepb::{Identity, LogEntry, MemberChange, MemberRecord};
 use stentor_proto::{Revision, durable};
 use stentor_raft::Payload;
 use stentor_raft::log::{self, Log, LogError, ReadError, Reading, Remains};
@@ -75,8 +75,6 @@ pub(crate) struct Salvaged {
     /// The revision after which the log was applied.
     pub(crate) replayed_after: i64,
     pub(crate) has_authentication: bool,
-    /// True for a relay's copy, whose revisions stay those of its source.
-    pub(crate) is_copy: bool,
     /// Folder with the old files.
     pub(crate) aside: Option<PathBuf>,
 }
@@ -215,7 +213,6 @@ impl Salvage<'_> {
             losses,
             replayed_after: best.replayed_after.get(),
             has_authentication: view.auth().is_enabled(),
-            is_copy: view.is_relay(),
             aside: None,
         };
         drop(view);
@@ -433,21 +430,11 @@ impl Salvage<'_> {
 
     /// Moves the old files aside, and makes the candidate the store. Returns the folder with the old files.
     fn adopt(&mut self, best: Candidate) -> Result<Option<PathBuf>, SalvageError> {
-        let Candidate { path: result, store, identity, losses, .. } = best;
+        let Candidate { path: result, store, identity, .. } = best;
         let Identity { cluster_id, member_id, .. } = identity.unwrap_or_default();
-        let view = store.view();
-        match view.members().get(member_id).filter(|_| view.is_relay()) {
-            // A copy keeps the revisions of its source.
-            Some(own) => store.fork(MemberRecord { is_learner: false, ..own.clone() }, ForkRecord::default())?,
-            // Clients may have seen revisions that are lost. The mark is in the store before that is in place, so no
-            // crash lets the member use these revisions again.
-            None => store.require_new_lineage()?,
-        }
-        // A mended store lacks its history, and no bump will compact that of a copy.
-        if losses.is_some() && view.is_relay() && view.compacted() < Some(view.revision()) {
-            store.compact(view.revision())?;
-        }
-        drop(view);
+        // Clients may have seen revisions that are lost. The mark is in the store before that is in place, so no crash
+        // lets the member use these revisions again.
+        store.require_new_lineage()?;
         // Without the id of a log, the next start creates one.
         store.set_identity(&Identity { cluster_id, member_id, ..Identity::default() })?;
         store.flush()?;

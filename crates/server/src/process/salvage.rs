@@ -4,17 +4,15 @@ use stentor_mvcc::Losses;
 
 use super::Outcome;
 use crate::config::Config;
+use crate::data_dir::quoted;
 use crate::data_dir::salvage::{self as saving, SalvageError, Salvaged};
-use crate::data_dir::{copy, quoted};
 use crate::{descriptors, private};
 
 /// Salvages the data directory of a stopped member. Succeeds if the member can be started afterwards.
 /// `is_forced` allows this for a member of a cluster with other voters.
-pub fn salvage(config: &mut Config, is_forced: bool) -> Outcome {
+pub fn salvage(config: &Config, is_forced: bool) -> Outcome {
     private::set_umask();
     descriptors::raise_limit();
-    // Salvaging reports the same error.
-    let _ = copy::locate_data(config);
     let path = config.data_dir.display();
     match saving::salvage(config, is_forced) {
         Ok(None) => Ok(format!("The data in {path} is intact. Nothing was changed.\n")),
@@ -27,7 +25,7 @@ pub fn salvage(config: &mut Config, is_forced: bool) -> Outcome {
 }
 
 fn report(salvaged: &Salvaged) -> String {
-    let Salvaged { damage, revision, keys, is_complete, losses, is_copy, aside, .. } = salvaged;
+    let Salvaged { damage, revision, keys, is_complete, losses, aside, .. } = salvaged;
     let mut lines: Vec<_> = damage.iter().map(|damage| format!("Found: {damage}")).collect();
     lines.extend(list_losses(salvaged));
     let (saved, loss) = match *losses == Losses::default() {
@@ -37,13 +35,8 @@ fn report(salvaged: &Salvaged) -> String {
     let loss = if *is_complete { loss } else { "Any later writes are lost, even acknowledged ones." };
     lines.push(format!("Saved {saved} up to revision {revision}, with {keys} keys. {loss}"));
     lines.extend(aside.iter().map(|aside| format!("The old files are in {}.", aside.display())));
-    let next = if *is_copy {
-        "Start the relay with its usual flags. It copies the rest from its source. If that is lost, run `stentorctl relay \
-         promote --force`."
-    } else {
-        "Start the server with its usual flags. It will be the only member of its cluster, and continue at a much higher \
-         revision with all history compacted, so that watchers list their keys again."
-    };
+    let next = "Start the server with its usual flags. It will be the only member of its cluster, and continue at a much \
+                higher revision with all history compacted, so that watchers list their keys again.";
     lines.push(next.to_owned());
     lines.join("\n")
 }

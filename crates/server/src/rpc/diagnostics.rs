@@ -91,11 +91,7 @@ impl Diagnostics {
             now_unix_ms: (self.local.environment.wall_unix_ms)(),
             auth_enabled: self.local.view().auth().is_enabled(),
             certificate_user: certificate.filter(|_| !has_source).as_deref().unwrap_or_default().to_owned(),
-            compacts_automatically: match self.local.settings.auto_compaction {
-                AutoCompaction::Off => false,
-                AutoCompaction::UntilPromoted(_) => has_source,
-                AutoCompaction::Periodic(_) | AutoCompaction::Revisions(_) => true,
-            },
+            compacts_automatically: self.local.settings.auto_compaction != AutoCompaction::Off,
             compacted_unix_ms: milliseconds(&self.local.metrics.mvcc.db_compaction_last),
             snapshot_interval_ms: milliseconds(&self.snapshots.interval),
             scheduled_snapshot_unix_ms: milliseconds(&self.snapshots.last_success),

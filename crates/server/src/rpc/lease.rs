@@ -103,8 +103,7 @@ impl Lease for LeaseService {
         let header = Some(self.local.header(view.revision()));
         let lease = LeaseId::new(id).and_then(|id| Some((id, view.leases().get(id)?)));
         let remaining = self.leases.time_left(id).await?;
-        // An expired lease stays while a CORRUPT alarm blocks its revocation. As in etcd, its TTL is then negative, which
-        // tells a relay that has taken over that nobody can renew it.
+        // An expired lease stays while a CORRUPT alarm blocks its revocation. As in etcd, its TTL is then negative.
         let is_blocked = view.all_alarms().any(|alarm| alarm.kind == AlarmKind::Corrupt);
         let response = match (lease, remaining) {
             (Some((lease_id, lease)), Some(remaining)) => LeaseTimeToLiveResponse {

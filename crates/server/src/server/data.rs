@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use stentor_mvcc::engine::Engine;
 use stentor_node::{Damage, Dialer, Disks, Joined, Node, Remembered, StartError, Storage};
-use stentor_relay::CopyError;
 use tonic::async_trait;
 
 use super::{Failure, Host};
@@ -52,11 +51,6 @@ pub(super) trait Data: Send + Sync {
 
     /// Records that the data is damaged, if it is.
     fn note_damage(&self, _node: &Node) {}
-
-    /// Gives up the copy of a relay after the run has ended with this error.
-    fn discard_copy(&mut self, _config: &Config, _error: &CopyError) -> Result<(), Failure> {
-        Ok(())
-    }
 }
 
 /// The storage of a member, and what it contains.
@@ -66,8 +60,6 @@ pub(super) struct Opened {
     pub(super) is_unclaimed: bool,
     /// The member has rejoined its cluster in an earlier run, but has not received the data yet.
     pub(super) awaits_repair: bool,
-    /// The member was a relay, and needs its source no more.
-    pub(super) is_detached: bool,
 }
 
 /// Returns the data for a run. `disks` are used if it is in memory.
@@ -110,7 +102,7 @@ impl Data for Memory<'_> {
     async fn open(&mut self, config: &Config, _: &Dialer, _: bool) -> Result<Opened, Failure> {
         let is_unclaimed = self.is_new(config)?;
         let storage = (self.adapt)(self.disks.storage()?);
-        Ok(Opened { storage, is_unclaimed, awaits_repair: false, is_detached: false })
+        Ok(Opened { storage, is_unclaimed, awaits_repair: false })
     }
 
     fn open_log(&mut self, _: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
@@ -131,11 +123,6 @@ impl Data for Memory<'_> {
         _: &Host,
         damage: &Failure,
     ) -> Result<Option<Joined>, Failure> {
-        if config.relay.is_some() {
-            return Err(damage.unrepaired(
-                "the copy was only in memory: start the relay again, and check the memory of this machine",
-            ));
-        }
         if !config.auto_repair {
             return Err(
                 damage.unrepaired("to get the data from the other members, start this one without --auto-repair=false")

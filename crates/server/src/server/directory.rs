@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use stentor_mvcc::engine::Engine;
 use stentor_node::{Dialer, Joined, Node, Storage};
-use stentor_relay::CopyError;
 use tokio::time::{Instant, sleep};
 use tonic::async_trait;
 use tracing::{error, warn};
@@ -14,7 +13,7 @@ use tracing::{error, warn};
 use super::data::{Data, Opened};
 use super::{Failure, Host, repair};
 use crate::config::Config;
-use crate::data_dir::{self, Cache, Contents, DataDir, DataDirError, Ownership, copy};
+use crate::data_dir::{self, Cache, Contents, DataDir, DataDirError, Ownership};
 
 /// Interval at which changes of the membership are copied to the file `member`.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,9 +32,6 @@ impl Data for Directory {
     }
 
     async fn open(&mut self, config: &Config, dialer: &Dialer, is_joining: bool) -> Result<Opened, Failure> {
-        if let Some(relay) = &config.relay {
-            copy::prepare(config, relay)?;
-        }
         let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
         let storage = directory.open(is_joining, config.node.cache_bytes)?;
         if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
@@ -49,8 +45,6 @@ impl Data for Directory {
         Ok(Opened {
             is_unclaimed: data_dir::is_unclaimed(&storage)?,
             awaits_repair: data_dir::awaits_repair(&storage)?,
-            is_detached: config.relay.is_some()
-                && stentor_state::is_detached(&*storage.engine).map_err(DataDirError::from)?,
             storage,
         })
     }
@@ -123,14 +117,5 @@ impl Data for Directory {
         {
             error!(%error, "can't note the damage in the cache: a later start may not notice it at once");
         }
-    }
-
-    fn discard_copy(&mut self, config: &Config, error: &CopyError) -> Result<(), Failure> {
-        self.of_raft = None;
-        let Some(relay) = &config.relay else { return Ok(()) };
-        Ok(match error {
-            CopyError::Unverifiable => copy::set_copy_aside(config, relay),
-            _ => copy::remove_copy(config, relay),
-        }?)
     }
 }

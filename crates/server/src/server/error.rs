@@ -56,6 +56,7 @@ impl Error {
                 | DataDirError::OfEtcd { .. }
                 | DataDirError::OfJournal { .. }
                 | DataDirError::OfRaft { .. }
+                | DataDirError::OfRelay { .. }
                 | DataDirError::RestoreIntoJournal { .. },
             ) => ErrorKind::Settings,
             failure if matches!(failure.of_journal(), Some(JournalError::Database(_))) => ErrorKind::Settings,
@@ -107,21 +108,6 @@ pub(crate) enum Failure {
     Source(stentor_client::Error),
     #[error(transparent)]
     Copy(#[from] CopyError),
-    #[error(
-        "{0}. Stop all members of this relay, move their data directories away, and start them again. Keep the old \
-         ones until you know that the source has lost no data"
-    )]
-    OutdatedCluster(CopyError),
-    #[error(
-        "the source has compacted changes that this relay has not copied, or was restored from a backup. If \
-         it has lost data, this copy may be all that is left: stop that cluster, start this relay, and run `stentorctl \
-         relay promote --force`. Otherwise, stop all members of this relay, move their data directories away, and start \
-         them again"
-    )]
-    UnverifiableCluster,
-    /// The copy must stay in place, although the relay had given it up.
-    #[error("a promotion has begun while the relay was stopping to create a new copy: start it again")]
-    PromotedMeanwhile,
     /// The store is the copy of another cluster.
     #[error("the data directory contains a copy of another cluster, which only `stentor relay` can use")]
     IsCopy,
@@ -162,7 +148,7 @@ impl From<Halt> for Failure {
 
 impl Failure {
     /// Returns true if stored data is damaged, and no repair was tried yet.
-    pub(super) fn is_damage(&self) -> bool {
+    pub(crate) fn is_damage(&self) -> bool {
         match self {
             #[cfg(feature = "rocksdb")]
             Failure::DataDir(error) => error.is_damage(),
@@ -191,7 +177,7 @@ impl Failure {
     }
 
     /// Returns the error for this damage if it can't be repaired.
-    pub(super) fn unrepaired(&self, help: impl fmt::Display) -> Failure {
+    pub(crate) fn unrepaired(&self, help: impl fmt::Display) -> Failure {
         Failure::Unrepaired { damage: self.to_string(), help: help.to_string() }
     }
 }

@@ -45,7 +45,8 @@ pub(crate) use self::error::Failure;
 pub use self::error::{Error, ErrorKind};
 use crate::config::Config;
 #[cfg(feature = "rocksdb")]
-use crate::data_dir::{Temporary, copy};
+use crate::data_dir::Temporary;
+use crate::relay;
 
 /// The endpoint that clients in this process show in their errors. It is never resolved.
 const ENDPOINT: &str = "in-process:2379";
@@ -294,12 +295,7 @@ impl Host {
 }
 
 /// Provides the place for the member's data, and runs it there.
-#[cfg_attr(not(feature = "rocksdb"), expect(unused_mut))]
-fn supervise(mut config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
-    #[cfg(feature = "rocksdb")]
-    if !config.node.is_in_memory && config.journal.is_none() {
-        copy::locate_data(&mut config)?;
-    }
+fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
     #[cfg(feature = "rocksdb")]
     if let Some(journal) = config.journal.as_ref().filter(|_| config.has_temporary_cache()) {
         let temporary = Temporary::open(&config.data_dir, &journal.key())?;
@@ -325,22 +321,26 @@ fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(),
     let mut disks = Disks::new();
     let mut damage = None;
     let environment = Environment::system();
+    let mut copy = config.relay.as_ref().map(relay::Place::lock).transpose()?;
     loop {
         let mut data = data::of(&config, &disks)?;
-        match threads.block_on(run::run(&mut config, &mut *data, &environment, host, damage.take())) {
-            Err(Failure::Copy(error)) if error.needs_new_copy() => {
-                warn!(%error, "starting again with an empty store");
-                data.discard_copy(&config, &error)?;
+        let Err(failure) = threads.block_on(run::run(&mut config, &mut *data, &environment, host, damage.take()))
+        else {
+            return Ok(());
+        };
+        match &mut copy {
+            Some(copy) => {
+                copy.discard(failure)?;
                 disks = Disks::new();
                 if host.stop.is_cancelled() {
                     return Ok(());
                 }
             }
-            Err(failure) if failure.is_damage() => damage = Some(failure),
-            Err(failure) if matches!(failure.of_journal(), Some(JournalError::Replaced)) => {
+            None if failure.is_damage() => damage = Some(failure),
+            None if matches!(failure.of_journal(), Some(JournalError::Replaced)) => {
                 warn!(error = %failure, "starting again");
             }
-            ended => return ended,
+            None => return Err(failure),
         }
     }
 }

@@ -36,11 +36,6 @@ enum Unrepaired {
     )]
     Alone { salvage: String },
     #[error(
-        "this is a relay's copy, and no file was moved. If the source still has its data, start the relay with a new \
-         --data-dir. If this copy is all that is left, keep what is readable: `{salvage}`"
-    )]
-    Copy { salvage: String },
-    #[error(
         "--force-new-cluster needs intact data, and no file was moved. If most other members are intact, start this one \
          without the flag, and it repairs itself. Otherwise use the flag on an intact member. If there is none, restore \
          a backup, or keep what is readable here: `{salvage}`"
@@ -176,9 +171,7 @@ pub(super) async fn ensure_same_cluster(config: &Config, dialer: &Dialer, member
 fn obstacle(config: &Config, member: Option<&Ownership>, earlier: Vec<PathBuf>) -> Option<Unrepaired> {
     // The flags may still name the members that a node has left behind.
     let is_alone = member.map_or(config.node.initial_cluster.len() == 1, |member| member.others.is_empty());
-    if is_alone && member.map_or(config.relay.is_some(), |member| member.is_copy) {
-        Some(Unrepaired::Copy { salvage: salvage(config) })
-    } else if is_alone {
+    if is_alone {
         Some(Unrepaired::Alone { salvage: salvage(config) })
     } else if config.node.force_new_cluster {
         Some(Unrepaired::Forced { salvage: salvage(config) })

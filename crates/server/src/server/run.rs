@@ -52,7 +52,6 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     let metrics = &instance.metrics.transport;
     *host.node.lock() = Arc::downgrade(&node);
     let _expiry = tls::watch_expiry(config, metrics);
-    let mut copying = relay::start_copying(member);
     let for_clients = ConnectionLimit::new(Port::Clients, connections.clients, metrics);
     let for_members = ConnectionLimit::new(Port::Members, connections.members, metrics);
     let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, metrics);
@@ -74,7 +73,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
                 caught_up.await?;
             }
         }
-        relay::ready(member, config.wait_cluster_ready_timeout).await?;
+        relay::ready(member).await?;
         data.record(&node);
         config.warn_about_quota(node.view().used_bytes());
         // Clients come last: before it has caught up, the member may lack its lineage, or differ from the others.
@@ -113,7 +112,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
         () = node.membership.removed() => Ok(()),
         () = member.running.panicked() => Err(Failure::Panicked),
         failure = failed(member, config, data) => Err(failure),
-        failure = relay::copying_ended(&mut copying, member) => Err(failure),
+        failure = relay::copy(member) => Err(failure),
     };
     host.state.send_replace(Lifecycle::Starting);
     if has_served {
@@ -136,7 +135,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     host.lacks_database.store(is_listed && has_tried, Ordering::Relaxed);
     // This follows the stop, so that it includes what the last calls have found.
     data.note_damage(&node);
-    ended.map_err(|failure| relay::after_stop(&node, failure))
+    ended
 }
 
 /// Waits for damage or a permanent write failure. With `--read-only-after-disk-failure`, waits only for damage.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, Either};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_node::{Damage, Disks, Environment, Joined, StartError, Storage};
-use tracing::info;
 
 use super::data::{Data, Memory, Opened};
 use super::introduce::introduce;
@@ -75,6 +74,10 @@ pub(super) async fn start(
                 started => return started,
             }
         }
+    }
+    // A damaged copy is replaced, and not repaired.
+    if config.relay.is_some() {
+        return attempt(config, data, &environment, host, None).await;
     }
     // A repair calls the other members too, so this precedes it.
     if let Some(dialer) = tls::dialer(config)? {
@@ -147,27 +150,20 @@ async fn attempt(
         joined = introduce(config, dialer, host, &metrics, &mut peers).await?;
     }
     let has_rejoined = joined.as_ref().is_some_and(|joined| joined.floor.index > 0);
-    let Opened { storage, is_unclaimed, awaits_repair, is_detached } =
-        match joined.as_ref().and_then(|joined| joined.kept_log) {
-            Some(_) => {
-                // The intact log has all promises of this member, so it votes while it waits for a store.
-                let storage = data.open_log(config, Arc::new(MemoryEngine::open(&Disk::new())?))?;
-                Opened { storage, is_unclaimed: false, awaits_repair: true, is_detached: false }
-            }
-            None => data.open(config, dialer, joined.is_some()).await?,
-        };
+    let Opened { storage, is_unclaimed, awaits_repair } = match joined.as_ref().and_then(|joined| joined.kept_log) {
+        Some(_) => {
+            // The intact log has all promises of this member, so it votes while it waits for a store.
+            let storage = data.open_log(config, Arc::new(MemoryEngine::open(&Disk::new())?))?;
+            Opened { storage, is_unclaimed: false, awaits_repair: true }
+        }
+        None => data.open(config, dialer, joined.is_some()).await?,
+    };
     // Receiving the store takes a while, and a supervisor would end that if its probes got no answer.
     let clients = match has_rejoined || awaits_repair {
         true => Either::Right(Standby::start(config, &metrics, REPAIRING, "receiving the data", clients, Vec::new())?),
         false => Either::Left(clients),
     };
-    let source = match &config.relay {
-        Some(_) if is_detached => {
-            info!("this member was promoted: `relay` and the --source flags have no effect, and can be removed");
-            None
-        }
-        relay => relay.as_ref().map(|relay| relay::source(config, relay)).transpose()?,
-    };
+    let source = config.relay.as_ref().map(relay::source).transpose()?;
     // The next run may find another source.
     let mut config = Cow::Borrowed(&*config);
     if joined.is_none() && is_unclaimed {
@@ -175,9 +171,8 @@ async fn attempt(
             // The responses of a relay carry the ID of the source.
             let id = relay::cluster_id(source).await;
             config.to_mut().node.cluster_id = Some(id);
-        }
-        // Either the cluster has another id now, or an earlier start was interrupted.
-        if source.is_some() || !is_new {
+        } else if !is_new {
+            // An earlier start was interrupted.
             joined = introduce(&config, dialer, host, &metrics, &mut peers).await?;
         }
     }
@@ -185,8 +180,8 @@ async fn attempt(
     // Nothing is awaited from here on, so a cancelled start leaves no member behind.
     let origin = Origin::Raft { storage, joined: joined.as_ref() };
     let mut instance = Instance::with_metrics(origin, &config, environment.clone(), metrics)?;
-    if let Some((settings, source)) = config.relay.as_ref().zip(source) {
-        instance = relay::attach(instance, source, &config, settings);
+    if let Some(source) = source {
+        instance = relay::attach(instance, source);
     }
     // The audit log is the outermost layer, so that it also records the calls that a relay forwards.
     if let Some(log) = audit_log {

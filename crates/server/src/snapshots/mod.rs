@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use stentor_mvcc::snapshot::RestoreError;
 use stentor_node::{Halt, Node, Stopping};
-use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_state::AlarmKind;
 use stentor_transport::STALL_TIME;
 use tokio::time::{sleep, timeout};
@@ -79,7 +78,6 @@ pub(crate) struct Scheduler {
     settings: SnapshotConfig,
     /// Directories with the data of the member.
     data: [PathBuf; 2],
-    is_relay: bool,
     metrics: SnapshotMetrics,
     /// The last period that is known to have a snapshot.
     done: Option<u64>,
@@ -92,7 +90,6 @@ impl Scheduler {
             settings: config.snapshots.clone()?,
             node: node.clone(),
             data: [config.data_dir.clone(), config.wal_dir.clone()],
-            is_relay: config.relay.is_some(),
             metrics: metrics.clone(),
             done: None,
         })
@@ -100,13 +97,6 @@ impl Scheduler {
 
     /// Never returns. Cancel safe: the next snapshot replaces an incomplete file.
     pub(crate) async fn run(mut self) {
-        if self.is_relay && !self.node.promotion.is_promoted() {
-            warn!(
-                "no scheduled snapshots are taken until this relay is promoted, because its copy has no leases or \
-                 users: back up the source"
-            );
-            self.node.promotion.wait_for(|state| state.phase() == Phase::Promoted).await;
-        }
         self.metrics.interval.set(self.settings.interval.as_secs() as i64);
         // The metric must not wait for the cluster. If this fails, so does the first attempt, which reports it.
         let _ = self.find_newest(self.now()).await;

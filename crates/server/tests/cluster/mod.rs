@@ -17,7 +17,6 @@ mod links;
 mod locks;
 mod members;
 mod metrics;
-mod promotion;
 mod readiness;
 mod reads;
 mod repair;

@@ -251,19 +251,3 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     let report = salvage(server, "--force").unwrap();
     assert_saved(server, &report, KEYS - 1).await;
 }
-
-#[tokio::test]
-async fn a_copy_keeps_the_revisions_of_its_source() {
-    let source = start(&[]);
-    let mut relay = Server::start_relay(stentor(), &source.endpoint(), &[]).unwrap();
-    fill(&relay, 1..=KEYS).await;
-    let all = RangeRequest { range_end: "l".into(), ..get("k") };
-    let before = kv(&relay).await.range(all.clone()).await.unwrap().into_inner();
-    relay.kill();
-    flip(&relay.data_dir().join("node/log"), KEYS);
-    let report = salvage(&relay, "").unwrap();
-    assert!(report.contains("Start the relay"), "{report}");
-    relay.restart().unwrap();
-    let after = kv(&relay).await.range(all).await.unwrap().into_inner();
-    assert_eq!((after.kvs, revision(after.header)), (before.kvs, revision(before.header)));
-}

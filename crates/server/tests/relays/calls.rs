@@ -5,11 +5,18 @@ use std::time::Duration;
 
 use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
+use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest};
+use stentor_proto::etcdserverpb::{
+    AlarmRequest, AlarmType, DowngradeRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, MemberAddRequest,
+    MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest,
+    RangeRequest, StatusRequest,
+};
 use stentor_proto::v3lockpb::LockRequest;
 use stentor_proto::v3lockpb::lock_client::LockClient;
 use tokio::time::timeout;
+use tonic::Code;
 
 use super::{Pair, RELAY, SOURCE, member, serializable};
 use crate::harness::{get, put, refused};
@@ -48,6 +55,44 @@ async fn leases_and_errors_are_those_of_the_source() {
     // The status is about the process that was asked.
     let status = MaintenanceClient::new(pair.relay.channel()).status(StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(member(status.header), RELAY);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_call_changes_how_the_source_runs() {
+    let pair = Pair::start().await;
+    let mut cluster = ClusterClient::new(pair.relay.channel());
+    let mut maintenance = pair.relay.maintenance();
+    let urls = || vec!["http://other:2380".to_owned()];
+    let alarm = |action: AlarmAction| AlarmRequest {
+        action: action.into(),
+        member_id: SOURCE,
+        alarm: AlarmType::Nospace.into(),
+    };
+    for refusal in [
+        cluster.member_add(MemberAddRequest { peer_ur_ls: urls(), is_learner: false }).await.unwrap_err(),
+        cluster.member_update(MemberUpdateRequest { id: SOURCE, peer_ur_ls: urls() }).await.unwrap_err(),
+        cluster.member_remove(MemberRemoveRequest { id: SOURCE }).await.unwrap_err(),
+        cluster.member_promote(MemberPromoteRequest { id: SOURCE }).await.unwrap_err(),
+        maintenance.move_leader(MoveLeaderRequest { target_id: SOURCE }).await.unwrap_err(),
+        maintenance.downgrade(DowngradeRequest::default()).await.unwrap_err(),
+        maintenance.alarm(alarm(AlarmAction::Activate)).await.unwrap_err(),
+        maintenance.alarm(alarm(AlarmAction::Deactivate)).await.unwrap_err(),
+    ] {
+        assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains("source:1"), "{refusal}");
+    }
+    pair.relay.put("a", "1").await;
+    pair.source.maintenance().alarm(alarm(AlarmAction::Activate)).await.unwrap();
+    assert_eq!(maintenance.alarm(alarm(AlarmAction::Get)).await.unwrap().into_inner().alarms.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_member_list_keeps_clients_at_the_relay() {
+    let source = Pair::source().await;
+    let pair = Pair::relay_with(source, "", &["--advertise-client-urls=http://relays:2379"], |client| client).await;
+    pair.link.set(Mode::Down);
+    let list = ClusterClient::new(pair.relay.channel()).member_list(MemberListRequest { linearizable: true }).await;
+    let members = list.unwrap().into_inner().members.into_iter().map(|member| (member.id, member.client_ur_ls));
+    assert_eq!(Vec::from_iter(members), [(RELAY, vec!["http://relays:2379".to_owned()])]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,23 +5,29 @@ use std::time::Duration;
 
 use stentor_client::Client;
 use stentor_harness::network::{Link, Mode};
+use stentor_node::{FAILOVER_TIME, SourceStatus as _};
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, HashKvRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, HashKvRequest, RequestOp, TxnRequest};
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::relaypb::status_response::State;
-use stentor_proto::storagepb::promotion_step::Step;
-use stentor_proto::storagepb::{Relayed, Takeover};
+use stentor_proto::storagepb::Relayed;
 use stentor_relay::requests::Requests;
 use stentor_relay::{CopyError, Relay, Source};
 use stentor_transport::MemoryPort;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{CLUSTER, serializable};
-use crate::harness::{Setup, TIMEOUT, TestMember, get, put, refused, until};
+use super::CLUSTER;
+use crate::harness::{Setup, TIMEOUT, TestMember, get, put, until};
 use crate::watch::client::{Watching, everything, from, key, metric};
+
+async fn open_requiring_a_leader(level: &Level) -> Result<Watching, tonic::Status> {
+    Watching::open_with(level.member.channel(), |request| {
+        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    })
+    .await
+}
 
 /// A relay whose source can be replaced.
 struct Level {
@@ -178,22 +184,6 @@ async fn the_copy_is_compared_from_time_to_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_level_below_a_forced_promotion_makes_a_new_copy() {
-    let source = source_with("copied", 0).await;
-    let [first, mut second] = start(&source).await;
-    let mut watching = Watching::open(second.member.channel()).await;
-    let id = watching.watch(from(source.revision() + 5, key("z"))).await;
-    source.stop().await;
-    let takeover = Takeover { lineage_id: 1, unix_ms: 1_800_000_000_000, ..Takeover::default() };
-    let promoted = first.relay.node().promotion.advance(Step::Complete(takeover)).await.unwrap();
-    assert_eq!(watching.until_compacted(id).await, promoted.lineage_revision);
-    assert!(matches!(second.failed().await, CopyError::Compacted));
-    let second = Level::start(&first.member).await;
-    assert_eq!(second.member.put("k", "v").await, promoted.lineage_revision + 1);
-    assert_eq!(second.member.kv().range(serializable("z")).await.unwrap().into_inner().kvs[0].value, "copied");
-}
-
-#[tokio::test(start_paused = true)]
 async fn no_level_is_ready_without_the_source() {
     let source = source_with("", 0).await;
     let levels = start(&source).await;
@@ -208,27 +198,44 @@ async fn no_level_is_ready_without_the_source() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_level_relies_on_a_source_that_another_relay_has_fenced() {
-    let source = source_with("old", 0).await;
-    let levels = start(&source).await;
-    let fence = async |action: AlarmAction| {
-        let request = AlarmRequest { action: action.into(), member_id: 7, alarm: AlarmType::Corrupt.into() };
-        source.maintenance().alarm(request).await.unwrap();
-    };
-    fence(AlarmAction::Activate).await;
-    sleep(Duration::from_secs(2)).await;
-    assert_eq!(levels[0].relay.state(), State::Fenced);
-    for level in &levels {
-        refused(level.member.kv().range(get("z")).await, EtcdError::NoLeader);
-        level.member.kv().range(serializable("z")).await.unwrap();
-        level.until_healthy(false).await;
-        assert!(level.relay.lag().time > Duration::ZERO);
-    }
-    // The promotion is aborted.
-    fence(AlarmAction::Deactivate).await;
-    for level in &levels {
-        level.until_healthy(true).await;
-        level.member.kv().range(get("z")).await.unwrap();
+async fn watches_that_require_a_leader_end_after_a_minute_without_the_source() {
+    for outage in [Mode::Down, Mode::Held] {
+        let source = source_with("", 0).await;
+        let levels = start(&source).await;
+        let mut streams = Vec::new();
+        for level in &levels {
+            let mut requiring = open_requiring_a_leader(level).await.unwrap();
+            let mut waiting = Watching::open(level.member.channel()).await;
+            streams.push((requiring.watch(key("z")).await, requiring, waiting.watch(key("z")).await, waiting));
+        }
+        // Shorter outages end nothing, and don't add up.
+        for _ in 0..2 {
+            levels[0].link.set(outage);
+            sleep(FAILOVER_TIME / 2).await;
+            let missed = source.put("z", "short").await;
+            levels[0].link.heal();
+            for (id, requiring, ..) in &mut streams {
+                requiring.until_revision(*id, missed).await;
+            }
+            levels[1].until_healthy(true).await;
+        }
+
+        levels[0].link.set(outage);
+        let lost_at = Instant::now();
+        sleep(FAILOVER_TIME).await;
+        for ((_, requiring, ..), level) in streams.iter_mut().zip(&levels) {
+            assert_eq!(requiring.next().await.unwrap_err().message(), EtcdError::NoLeader.text());
+            assert_eq!(open_requiring_a_leader(level).await.err().unwrap().message(), EtcdError::NoLeader.text());
+        }
+        assert!(lost_at.elapsed() < FAILOVER_TIME + Duration::from_secs(5), "{:?}", lost_at.elapsed());
+
+        let missed = source.put("z", "long").await;
+        levels[0].link.heal();
+        for ((.., id, waiting), level) in streams.iter_mut().zip(&levels) {
+            waiting.until_revision(*id, missed).await;
+            level.until_healthy(true).await;
+            open_requiring_a_leader(level).await.unwrap().watch(key("z")).await;
+        }
     }
 }
 

@@ -43,8 +43,11 @@ struct Pair {
 
 impl Pair {
     async fn start() -> Pair {
-        let source = TestMember::start(&[CLUSTER, "--member-id=0xa1"]).await;
-        Pair::relay(source, |client| client).await
+        Pair::relay(Pair::source().await, |client| client).await
+    }
+
+    async fn source() -> TestMember {
+        TestMember::start(&[CLUSTER, "--member-id=0xa1"]).await
     }
 
     /// Starts a relay of `source`, which connects with these credentials.

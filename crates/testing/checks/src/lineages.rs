@@ -11,7 +11,7 @@ use crate::log::Log;
 pub enum Origin {
     /// The state at this revision, as in a backup.
     At(i64),
-    /// The state at this revision or a later one, as in a relay.
+    /// The state at this revision or a later one, as in a journal that has lost commits.
     Since(i64),
     /// The state at this revision, with later changes that may never have been committed, as in the log of a member.
     Beyond(i64),

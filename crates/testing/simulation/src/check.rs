@@ -1,6 +1,5 @@
 //! Checks each watch against the log.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use stentor_checks::lineages::Lineages;
@@ -16,10 +15,6 @@ pub(crate) struct Disruptions {
     pub(crate) faults: Vec<(Duration, Duration)>,
     /// Time at which the operator first began another lineage.
     pub(crate) restored_at: Option<Duration>,
-    /// Period after a promotion in which a relay that has not noticed the fence looks like a restored cluster.
-    pub(crate) unfenced: Range<Duration>,
-    /// True if another relay has given up its copy for that reason.
-    pub(crate) is_misled: bool,
 }
 
 /// Effects may last this long after the end of a fault: a connection that lost data is detected by pings.
@@ -100,13 +95,11 @@ fn check_end(
             };
             let cursor = record.position.map_or(first, |position| first.max(position + 1));
             // A relay cancels the watchers of a lineage that has ended without knowing where the next one begins.
-            let has_ended = lineages.number(cursor) + 1 < lineages.logs().len() || disruptions.is_misled;
+            let has_ended = lineages.number(cursor) + 1 < lineages.logs().len();
             let is_real = |at| has_ended || lineages.of(at).may_have_compacted_at(at);
             compact_revision.is_some_and(|at| is_real(at.get()) && cursor < at.get())
         }
-        ErrorKind::HistoryReset => {
-            disruptions.restored_at.is_some_and(|restored| restored <= *at) || disruptions.unfenced.contains(at)
-        }
+        ErrorKind::HistoryReset => disruptions.restored_at.is_some_and(|restored| restored <= *at),
         ErrorKind::Unavailable => start.is_none() && disruptions.has_fault_between(record.requested_at, *at),
         _ => false,
     };

@@ -39,8 +39,6 @@ pub(crate) enum Theme {
     Damage,
     /// Damage, and whatever begins a lineage.
     Recovery,
-    /// A promotion of the first relay.
-    Promotion,
 }
 
 #[derive(Clone, Debug)]
@@ -52,8 +50,6 @@ enum Step {
     /// Kills the process, so that its disks keep everything.
     Terminate(usize),
     Start(usize),
-    /// Blocks or repairs all links between a relay and the members.
-    Cut(usize, bool),
     /// Keeps a copy of the host's directory.
     Copy(usize),
     /// Kills the member if the harm needs that, and damages its disks.
@@ -65,15 +61,9 @@ enum Step {
     Restore(usize),
     /// Sets `--force-new-cluster` for the next start, and announces a lineage.
     Force(usize),
-    /// Tells the operator to promote a relay, with or without force.
-    Promote(usize, bool),
-    /// Waits for the promotion, at most until this time.
-    AwaitPromotion(Duration),
     AwaitLineage,
     /// Stops a member for good, and removes its directory.
     Retire(usize),
-    /// Makes a relay follow the promoted one.
-    Redirect(usize, usize),
     /// Declares that clients can reach only the newest lineage from now on.
     Adopt,
     /// Restarts a member that has not read its damaged record yet, since its next scrub is hours away.
@@ -179,11 +169,6 @@ impl Incidents {
         if state.database.is_some() {
             return Some(self.plan_on_journal(state));
         }
-        if self.theme == Theme::Promotion {
-            state.hosts[state.settings.members].node.upgrade()?;
-            self.theme = Theme::None;
-            return Some(self.plan_promotion(now, state.settings.members));
-        }
         let mut voters = state.settled_voters().filter(|_| !self.backups.is_empty())?;
         self.random.shuffle(&mut voters);
         // Members must not forget in a crash that the others have started.
@@ -281,22 +266,6 @@ impl Incidents {
         Some(steps)
     }
 
-    /// Promotes the first relay. With force, its source is down or out of reach, but returns.
-    fn plan_promotion(&mut self, now: Duration, relay: usize) -> Vec<Step> {
-        let members = 0..relay;
-        let (before, after): (Vec<_>, Vec<_>) = match self.random.below(4) {
-            0 => (vec![Step::Cut(relay, true), self.pause(0, 1_000)], vec![Step::Cut(relay, false)]),
-            1 => (members.clone().map(Step::Kill).collect(), members.clone().map(Step::Start).collect()),
-            _ => (Vec::new(), Vec::new()),
-        };
-        let promote = [Step::Promote(relay, !before.is_empty()), Step::AwaitPromotion(now + Duration::from_secs(12))];
-        let mut steps: Vec<_> = before.into_iter().chain(promote).chain(after).collect();
-        steps.extend([Step::AwaitPromotion(Duration::MAX), self.pause(500, 6_000)]);
-        steps.extend(members.map(Step::Retire));
-        steps.extend([Step::Redirect(relay + 1, relay), Step::Adopt]);
-        steps
-    }
-
     /// Returns false if the step has to wait.
     fn execute(
         &mut self,
@@ -319,7 +288,7 @@ impl Incidents {
             | Step::Retire(host) => faults::kill(sim, world, host),
             _ => {}
         }
-        if matches!(step, Step::ChooseBackup | Step::Force(_) | Step::Promote(_, true)) {
+        if matches!(step, Step::ChooseBackup | Step::Force(_)) {
             disruptions.restored_at.get_or_insert(now);
         }
         if let Step::Start(host) = *step {
@@ -339,10 +308,6 @@ impl Incidents {
             Step::Kill(_) | Step::Terminate(_) | Step::Start(_) => {}
             Step::Spare(ref hosts) => state.spared = hosts.clone(),
             Step::Loss(step) => return Ok(self.execute_loss(step, now, state, disruptions).is_some()),
-            Step::Cut(relay, is_cut) => (0..relay).for_each(|host| match is_cut {
-                true => sim.partition(member::name(host), member::name(relay)),
-                false => sim.repair(member::name(host), member::name(relay)),
-            }),
             Step::Copy(host) => self.copies[host] = harm::copy(&state.hosts[host].disks),
             Step::Harm(host, harm) => self.harm(state, host, harm)?,
             Step::RollBack(host) => return self.roll_back(state, host),
@@ -357,21 +322,8 @@ impl Incidents {
                 state.expect_lineage(Origin::Beyond(stored_revision(&state.hosts[host].disks)?), true);
                 state.hosts[host].forces_new_cluster = true;
             }
-            Step::Promote(host, force) => {
-                if force {
-                    state.expect_lineage(Origin::Since(stored_revision(&state.hosts[host].disks)?), true);
-                }
-                state.promotion = Some((host, force));
-            }
-            Step::AwaitPromotion(until) => return Ok(state.promoted.is_some() || until <= now),
             Step::AwaitLineage => return Ok(state.next_lineage.is_none()),
             Step::Retire(host) => state.hosts[host].replace(Role::Empty, Disks::new()),
-            Step::Redirect(host, source) => {
-                if let Role::Relay(relay) = &mut state.hosts[host].role {
-                    relay.sources = source..source + 1;
-                }
-                state.hosts[host].needs_restart = true;
-            }
             Step::Adopt => (state.in_use, state.regrows) = (state.lineages.of(i64::MAX).base, true),
             Step::Scrub(host) => state.hosts[host].needs_restart |= !harm::is_readable(&state.hosts[host].disks),
             // A member that lost its disk and reached no peer has bootstrapped a new cluster. Follow its advice to move

@@ -1,5 +1,4 @@
 //! The operator: changes the membership, promotes learners, moves the leadership, and compares the members' hashes.
-//! In runs with relays, it promotes one of them on request.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +9,6 @@ use stentor_proto::etcdserverpb::{
     HashKvRequest, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, MoveLeaderRequest, StatusRequest,
 };
-use stentor_proto::relaypb::relay_client::RelayClient;
-use stentor_proto::relaypb::{DetachRequest, PromoteRequest};
 use tonic::Status;
 
 use crate::calls::{Calls, answer};
@@ -32,37 +29,6 @@ pub(crate) async fn run(world: World, hosts: usize, changes_members: bool, mut r
         let closing = world.lock().closing;
         if let Err(error) = step(&world, &calls, changes_members, closing, &mut random).await {
             world.trace_event(format_args!("{NAME}: {}", error.message()));
-        }
-    }
-}
-
-/// Promotes the relay that an incident names, and detaches it once its source is gone. Tries until that succeeds.
-pub(crate) async fn promote(world: World, hosts: usize, mut random: Random) -> turmoil::Result {
-    let calls = Calls::new(hosts)?;
-    let host = loop {
-        tokio::time::sleep(random.millis(100, 1_000)).await;
-        let Some((host, force)) = world.lock().promotion else { continue };
-        let request = PromoteRequest { force, lease_ttl_seconds: 5, ..PromoteRequest::default() };
-        match RelayClient::new(calls.to(host)?).relay_promote(request).await.map(tonic::Response::into_inner) {
-            Ok(response) => {
-                let mut state = world.lock();
-                state.trace_event(now(), format_args!("{NAME}: m{host} is promoted at revision {}", response.revision));
-                state.reached.relay_promotions += u64::from(response.fence_id != 0);
-                state.reached.relay_promotions_forced += u64::from(response.fence_id == 0);
-                // The relay's checker would notice the promotion only at the next change.
-                state.promoted = Some(host);
-                break host;
-            }
-            Err(error) => world.trace_event(format_args!("{NAME}: {}", error.message())),
-        }
-    };
-    loop {
-        tokio::time::sleep(random.millis(100, 1_000)).await;
-        let has_source = world.lock().hosts.iter().any(|host| host.role == Role::Initial);
-        if !has_source && answer(RelayClient::new(calls.to(host)?).relay_detach(DetachRequest::default())).await.is_ok()
-        {
-            world.trace_event(format_args!("{NAME}: m{host} is detached"));
-            return std::future::pending().await;
         }
     }
 }

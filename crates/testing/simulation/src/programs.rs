@@ -31,18 +31,10 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
             compact(&world, member, kv.clone(), revision).await;
         }
         let Some((at, request)) = draw(&world, &mut workload, &format!("{name}.{number} by m{member}")) else { return };
-        let asked_at = crate::world::now();
         let answered = in_time(perform(kv, &request)).await;
         let mut state = world.lock();
         match answered {
             Ok((revision, answer)) => {
-                // The source of a promoted relay refuses writes, but answers reads with what it has.
-                if state.promoted.is_some_and(|promoted| promoted != member)
-                    && (state.relay(member).is_none() || state.may_miss_fence(asked_at))
-                    && let ClientRequest::Read { serializable, .. } = &mut state.history.operations[at].request
-                {
-                    *serializable = true;
-                }
                 state.reached.count_answer(&request, &answer);
                 check_own_writes(&mut state, member, &request, revision, written.entry(member).or_default());
                 state.record_response(at, revision, answer);
@@ -67,7 +59,7 @@ fn check_own_writes(state: &mut WorldState, host: usize, request: &ClientRequest
             if *written > 0 && key.starts_with(prefix) =>
         {
             state.reached.relay_reads_after_writes += 1;
-            // After a forced promotion, a relay may have had sources in both lineages.
+            // After a restore, a relay may have had sources in both lineages.
             if revision < *written && state.lineages.of(*written).base <= revision {
                 state.wrong.push(format!("m{host} answers a read at revision {revision} after a write at {written}"));
             }

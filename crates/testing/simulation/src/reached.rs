@@ -160,8 +160,6 @@ reached! {
     relay_copies_compacted,
     /// Copies that were replaced after a restore of the cluster.
     relay_copies_replaced,
-    relay_promotions,
-    relay_promotions_forced,
     /// Watchers that needed events from the source of their relay.
     relay_source_watches,
     /// Answers of relays that have only a prefix.
@@ -197,7 +195,7 @@ reached! {
 }
 
 /// Counters that only runs without relays need. Those with relays keep their members, and are too short for the
-/// client's longest timeouts and for many incidents. A relay always has a leader.
+/// client's longest timeouts and for many incidents. A relay's minute without a source is one of them.
 const WITHOUT_RELAYS: [&str; 27] = [
     "joins_with_auto",
     "logs_zeroed",

@@ -5,20 +5,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use stentor_checks::random::Random;
-use stentor_client::{Client, ClientBuilder, Endpoint};
+use stentor_client::{Client, Endpoint};
 use stentor_harness::in_process::Disks;
 use stentor_node::Node;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_relay::requests::Requests;
-use stentor_relay::{CopyError, PromotionSettings, Source};
+use stentor_relay::{CopyError, Source};
 use stentor_server::instance::Instance;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use turmoil::net::TcpStream;
 
 use crate::member::{self, Network};
-use crate::replica::ReplicaChecker;
 use crate::world::{Role, World, WorldState, now};
 
 /// Number of relays on each of the two levels.
@@ -26,9 +25,6 @@ pub(crate) const PER_LEVEL: usize = 2;
 
 /// Prefix of most keys of the workload.
 const PREFIX: &str = "/a/";
-
-/// Maximum time from a request that reveals a lower revision until a client or a relay has acted on the answer.
-pub(crate) const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// Settings of a relay.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,12 +38,12 @@ pub(crate) struct Relay {
     has_short_history: bool,
 }
 
-/// Returns two levels of relays, for the hosts after those of the members. The first one is fit for a `promotion`.
-pub(crate) fn draw(members: usize, promotion: bool, random: &mut Random) -> Vec<Relay> {
+/// Returns two levels of relays, for the hosts after those of the members.
+pub(crate) fn draw(members: usize, random: &mut Random) -> Vec<Relay> {
     let relay = |number| Relay {
         sources: if number < PER_LEVEL { 0..members } else { members..members + PER_LEVEL },
-        prefix: if random.one_in(3) && !(promotion && number == 0) { PREFIX } else { "" },
-        keeps_copy: !random.one_in(3) || (promotion && number == 0),
+        prefix: if random.one_in(3) { PREFIX } else { "" },
+        keeps_copy: !random.one_in(3),
         has_short_history: random.one_in(2),
     };
     (0..2 * PER_LEVEL).map(relay).collect()
@@ -66,8 +62,9 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
         (host.disks.clone(), host.clock_ms.clone())
     };
     let endpoints: Vec<_> = relay.sources.clone().map(member::endpoint).collect();
-    let seed = random.next();
-    let source = Source::new(client(&endpoints, seed).build()?).with_prefix(relay.prefix);
+    let connect = |endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await };
+    let client = Client::builder(&endpoints).seed(random.next()).connector(connect).build()?;
+    let source = Source::new(client).with_prefix(relay.prefix);
     let mut flags = vec!["relay".to_owned(), format!("--source={}", endpoints.join(","))];
     if relay.keeps_copy {
         flags.extend(["--data-dir=copy", "--snapshot-count=20", "--snapshot-catchup-entries=5"].map(String::from));
@@ -84,12 +81,7 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     let has_copy = server.member.node.view().compacted().is_some();
     let copy = stentor_relay::Relay::new(server.member.node.clone(), source, server.metrics.relay.clone());
     let requests = Requests::new(copy.clone());
-    // Nothing is written to the directory, since the source has no users.
-    let directory = relay.keeps_copy.then(|| "/nonexistent".into());
-    let settings = PromotionSettings { directory, client: Box::new(move |one| client(&[one.to_owned()], seed)) };
-    let requests = requests.with_promotion(settings);
-    let server = server.map(|member, _| member.with_requests(&requests));
-    let _checker = ReplicaChecker::follow(world, number, server.member.node.store());
+    let server = server.map(|member| member.with_requests(&requests));
     let Instance { member, metrics, .. } = &server;
     world.trace_event(format_args!("m{number} starts at revision {}: {relay:?}", copy.revision()));
     world.lock().count_metrics(number, Some(metrics.clone()));
@@ -101,7 +93,7 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
         world.lock().relay_is_ready(number, &member.node, has_copy, metrics.relay.lists.get());
         loop {
             sleep(random.millis(200, 3_000)).await;
-            if relay.has_short_history && !member.node.promotion.is_promoted() {
+            if relay.has_short_history {
                 let revision = Revision::new(copy.revision().get() - random.below(10) as i64);
                 // Fails if the disk does.
                 let _ = copy.compact(revision.unwrap_or_default()).await;
@@ -123,12 +115,6 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     }
 }
 
-fn client(endpoints: &[String], seed: u64) -> ClientBuilder {
-    Client::builder(endpoints)
-        .seed(seed)
-        .connector(|endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await })
-}
-
 impl WorldState {
     fn relay_is_ready(&mut self, number: usize, node: &Arc<Node>, had_copy: bool, lists: u64) {
         self.trace_event(now(), format_args!("m{number} is ready at revision {}", node.view().revision()));
@@ -148,10 +134,8 @@ impl WorldState {
         match error {
             CopyError::Compacted if is_compacted => self.reached.relay_copies_compacted += 1,
             CopyError::Replaced(_) | CopyError::Restored(_) if is_replaced => self.reached.relay_copies_replaced += 1,
-            // The relay has switched from the promoted relay to one that is still at the old revision.
-            CopyError::Replaced(_) if self.may_miss_fence(now().saturating_sub(ANSWER_TIME)) => self.is_misled = true,
-            // The relay was killed while it created or gave up a copy.
-            CopyError::Incomplete | CopyError::Outdated => {}
+            // The relay was killed while it created a copy.
+            CopyError::Incomplete => {}
             error => return Err(format!("m{number} gives up its copy at revision {revision}: {error}").into()),
         }
         let host = self.hosts.get_mut(number).ok_or("no such host")?;

@@ -12,7 +12,7 @@ use stentor_state::{Store, View};
 
 use crate::world::{World, WorldState, now};
 
-/// Follows the store of one process. A relay is followed from its promotion on.
+/// Follows the store of one process.
 pub(crate) struct ReplicaChecker {
     world: World,
     number: usize,
@@ -37,15 +37,6 @@ impl ReplicaChecker {
         let mut state = self.world.lock();
         if state.reuses_revisions {
             return;
-        }
-        if state.relay(self.number).is_some() {
-            if view.is_relay() || view.compacted().is_none() {
-                return;
-            }
-            state.promoted = Some(self.number);
-            state.promoted_at.get_or_insert_with(crate::world::now);
-            // A relay has times of its own for the revisions that it has copied.
-            state.times.remove(&store.promotion().revision);
         }
         // Until then, the store may have revisions that no lineage has committed, and which no client may see.
         if view.awaits_lineage() {
@@ -77,11 +68,6 @@ impl WorldState {
         }
         let records = view.history(from, view.revision()).map_err(|error| error.to_string())?;
         let records = records.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
-        let is_empty = records.first().is_none_or(|first| first.id.revision > from);
-        if is_empty && self.promoted.is_some() && view.compacted() == Some(from) {
-            // A promotion may add an empty revision.
-            self.lineages.of_mut(from.get()).publish(from.get(), &[], now())?;
-        }
         records.chunk_by(|a, b| a.id.revision == b.id.revision).try_for_each(|records| self.publish(records, view))
     }
 
@@ -114,8 +100,6 @@ impl WorldState {
         }
         match revision - last {
             0 => Ok(()),
-            // A promotion may add an empty revision.
-            1 if self.promoted == Some(host) => self.lineages.of_mut(revision).publish(revision, &[], now()),
             _ => Err(format!("it has skipped from revision {last} to {revision}")),
         }
     }

@@ -13,7 +13,7 @@ use crate::ending;
 use crate::faults::{self, Faults, client_name, network};
 use crate::incidents::{Incidents, Theme};
 use crate::reached::Reached;
-use crate::world::{FENCE_TIME, Role, Settings, World};
+use crate::world::{Role, Settings, World};
 use crate::{member, operator, relay, rollbacks, watcher};
 
 const WATCHES: usize = 3;
@@ -149,11 +149,10 @@ impl Run {
             Mode::Journal(_) => JOURNAL,
         };
         let mut sim = network(random.next(), scale.tick);
-        let theme = match (random.below(8), with_relays) {
-            (0..=1, _) => Theme::None,
-            (2..=3, _) => Theme::Recovery,
-            (4, _) | (_, false) => Theme::Damage,
-            (_, true) => Theme::Promotion,
+        let theme = match random.below(8) {
+            0..=1 => Theme::None,
+            2..=3 => Theme::Recovery,
+            _ => Theme::Damage,
         };
         let members = match mode {
             Mode::Cluster if random.one_in(5) => 5,
@@ -161,8 +160,7 @@ impl Run {
             _ => 3,
         };
         let changes_members = is_cluster && random.one_in(2);
-        let relays =
-            if with_relays { relay::draw(members, theme == Theme::Promotion, &mut random) } else { Vec::new() };
+        let relays = if with_relays { relay::draw(members, &mut random) } else { Vec::new() };
         let hosts = if changes_members { members + 2 } else { members + relays.len() };
         let keeps_short_log = !with_relays && !random.one_in(3);
         let world = World::new(
@@ -199,9 +197,7 @@ impl Run {
                 watcher::run(world.clone(), number, scale.programs, WATCHES, watched, random.fork()),
             );
         }
-        if with_relays {
-            sim.client(operator::NAME, operator::promote(world.clone(), hosts, random.fork()));
-        } else {
+        if !with_relays {
             sim.client(operator::NAME, operator::run(world.clone(), hosts, changes_members, random.fork()));
         }
         world.lock().trace_event(Duration::ZERO, format_args!("{members} members on {hosts} hosts, {theme:?}"));
@@ -287,16 +283,12 @@ impl Run {
         unfinished
     }
 
-    fn finish(mut self, ended: Result<(), String>) -> Outcome {
+    fn finish(self, ended: Result<(), String>) -> Outcome {
         let mut state = self.world.lock();
         let state = &mut *state;
         let mut wrong = std::mem::take(&mut state.wrong);
         let has_settled = ended.is_ok();
         wrong.extend(ended.err());
-        self.disruptions.is_misled = state.is_misled;
-        if let Some(at) = state.promoted_at {
-            self.disruptions.unfenced = at..at + FENCE_TIME + relay::ANSWER_TIME;
-        }
         for record in &state.records {
             state.reached.count(record);
             if let Err(error) = check(record, &state.lineages, &self.disruptions) {

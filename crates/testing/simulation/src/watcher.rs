@@ -245,7 +245,7 @@ async fn follow(world: World, client: Client, number: usize, slot: usize, mut ra
             let name = format!("c{number}.{slot}.{run}");
             let requested_at = now();
             state.trace_event(requested_at, format_args!("{name} requests {options:?}"));
-            let requested_revision = if state.may_miss_fence(requested_at) { 0 } else { state.history.known };
+            let requested_revision = state.history.known;
             let created = None;
             let items = Vec::new();
             let position = None;

@@ -21,9 +21,6 @@ use crate::reached::{ClientCounters, Reached};
 use crate::relay::Relay;
 use crate::watcher::Record;
 
-/// Time after a promotion in which the other relays notice the fence.
-pub(crate) const FENCE_TIME: Duration = Duration::from_secs(2);
-
 /// The client's default interval between pings.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -42,13 +39,6 @@ pub(crate) struct WorldState {
     pub(crate) times: BTreeMap<i64, u64>,
     /// Milliseconds that all wall clocks have skipped.
     skipped_ms: i64,
-    /// The relay that the operator is to promote, and whether with force.
-    pub(crate) promotion: Option<(usize, bool)>,
-    /// The relay that was promoted.
-    pub(crate) promoted: Option<usize>,
-    pub(crate) promoted_at: Option<Duration>,
-    /// True if a relay has given up its copy because another one had not noticed the fence yet.
-    pub(crate) is_misled: bool,
     /// True in runs with [rollbacks](crate::rollbacks), which keep no log of revisions.
     pub(crate) reuses_revisions: bool,
     /// Set during an incident. The operator leaves the membership alone.
@@ -182,10 +172,6 @@ impl World {
             next_lineage: None,
             times: BTreeMap::new(),
             skipped_ms: 0,
-            promotion: None,
-            promoted: None,
-            promoted_at: None,
-            is_misled: false,
             reuses_revisions: false,
             has_incident: false,
             is_reconfiguring: false,
@@ -222,15 +208,9 @@ impl WorldState {
         self.lineages.of(self.in_use)
     }
 
-    /// Returns whether a request came too soon after a promotion for the other relays to have noticed the fence.
-    pub(crate) fn may_miss_fence(&self, asked_at: Duration) -> bool {
-        self.promoted_at.is_some_and(|at| asked_at < at + FENCE_TIME)
-    }
-
-    /// Returns the running members of the cluster. A promoted relay takes their place.
+    /// Returns the running members of the cluster.
     pub(crate) fn members(&self) -> impl Iterator<Item = Arc<Node>> {
-        let is_member = |number| self.promoted.map_or(self.relay(number).is_none(), |promoted| promoted == number);
-        (0..).zip(&self.hosts).filter(move |(number, _)| is_member(*number)).filter_map(|(_, host)| host.node.upgrade())
+        self.hosts.iter().filter(|host| !matches!(host.role, Role::Relay(_))).filter_map(|host| host.node.upgrade())
     }
 
     /// Returns a host whose member believes that it leads.

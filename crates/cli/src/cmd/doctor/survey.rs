@@ -6,7 +6,6 @@ use futures::future::{LocalBoxFuture, join_all};
 use stentor_client::raw::{Client, Error};
 use stentor_proto::etcdserverpb::{AuthStatusRequest, Member, MemberListRequest, StatusRequest, StatusResponse};
 use stentor_proto::introspectionpb::{CertificateFile, DiagnosticsRequest, DiagnosticsResponse, ReplicationRequest};
-use stentor_proto::relaypb::status_response::State;
 use stentor_proto::{EtcdError, relaypb};
 
 use crate::cmd::health::{self, is_on_journal};
@@ -164,7 +163,7 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
     );
     let mut diagnostics = diagnostics.map_err(reason);
     let status = status.map_err(reason);
-    let is_relay = relay.is_ok_and(|relay| relay.state() != State::Promoted);
+    let is_relay = relay.is_ok();
     if let (true, Ok(own)) = (is_relay, &mut diagnostics) {
         // A relay leaves authentication to its source.
         match client.call(AuthStatusRequest {}).await {

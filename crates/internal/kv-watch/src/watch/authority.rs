@@ -19,8 +19,7 @@ pub trait WatchAudit: Send + Sync {
 pub struct ClientAuthority {
     local: Arc<Local>,
     caller: Caller,
-    /// Decision of the source, which replaces this member's. The source of the stream ends it if this member requires
-    /// authentication after a promotion.
+    /// Decision of the source, which replaces this member's.
     source: Option<Arc<dyn Authority>>,
     audit: Option<Arc<dyn WatchAudit>>,
 }

@@ -38,7 +38,7 @@ pub enum JoinError {
     /// A member in `--initial-cluster` runs etcd.
     #[error(
         "{0} is a member of etcd, and etcd and Stentor can't be mixed in one cluster. To move the data, restore a \
-         snapshot on all members (`stentorctl snapshot restore`), or copy it with `stentor relay` and promote the relay"
+         snapshot on all members (`stentorctl snapshot restore`)"
     )]
     Etcd(String),
     /// The cluster has no member with these peer URLs.

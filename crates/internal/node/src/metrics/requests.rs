@@ -58,7 +58,6 @@ impl RequestKind {
             | Op::Member(_)
             | Op::Auth(_)
             | Op::Relayed(_)
-            | Op::Promotion(_)
             | Op::BeginLineage(_) => return None,
         })
     }

@@ -28,9 +28,7 @@ pub struct Accounts {
 impl Accounts {
     /// Returns a signal for the effects that may change permissions.
     pub(crate) fn signal() -> Signal {
-        Signal::new(|effect| {
-            matches!(effect, Effect::AccountsChanged | Effect::PromotionAdvanced | Effect::StoreReplaced)
-        })
+        Signal::new(|effect| matches!(effect, Effect::AccountsChanged | Effect::StoreReplaced))
     }
 
     /// Returns whether authentication is enabled, as far as this member knows.

@@ -10,7 +10,6 @@ use stentor_proto::bug;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::storagepb::log_entry::Op;
-use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::{Answer, Caller};
 use tokio::sync::watch;
@@ -60,14 +59,7 @@ impl Compactor {
     /// archive waits for the lineage, which begins with a change of the members in a new cluster.
     pub(crate) fn signal() -> Signal {
         Signal::new(|effect| {
-            matches!(
-                effect,
-                Effect::Compacted
-                    | Effect::LineageBegun
-                    | Effect::MembersChanged
-                    | Effect::PromotionAdvanced
-                    | Effect::StoreReplaced
-            )
+            matches!(effect, Effect::Compacted | Effect::LineageBegun | Effect::MembersChanged | Effect::StoreReplaced)
         })
     }
 
@@ -200,23 +192,15 @@ impl Compactor {
 
     /// Compacts history automatically, as configured, until stopped.
     pub(crate) async fn run_automatic(self: Arc<Self>) {
-        let mode = self.local.settings.auto_compaction;
-        let mut policy = match mode {
+        let mut policy = match self.local.settings.auto_compaction {
             AutoCompaction::Off => return,
-            AutoCompaction::Periodic(retention) | AutoCompaction::UntilPromoted(retention) => {
-                Policy::periodic(retention)
-            }
+            AutoCompaction::Periodic(retention) => Policy::periodic(retention),
             AutoCompaction::Revisions(keep) => Policy::Revisions { keep },
         };
         let mut ticks = interval(policy.look_every());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
-            if matches!(mode, AutoCompaction::UntilPromoted(_))
-                && self.local.store.promotion().phase() == Phase::Promoted
-            {
-                return;
-            }
             let view = self.local.view();
             let Some(revision) = policy.look(view.revision(), Instant::now()) else { continue };
             if !self.local.is_leader() {

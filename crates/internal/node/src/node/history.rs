@@ -163,9 +163,7 @@ impl History {
         let Resolved { revision, is_reliable } = timeline.revision_at(unix_ms, view.clock_jumps())?;
         let clock = &self.local.clock;
         let is_stuck = view.latest_unix_ms() > clock.unix_ms().saturating_add_signed(CLOCK_TOLERANCE_MS);
-        // A relay stores the time at which it has copied a change, which may have been much later.
-        let is_copied = revision.get() < self.local.store.promotion().revision;
-        Ok(Resolved { revision, is_reliable: is_reliable && !clock.is_doubtful() && !is_stuck && !is_copied })
+        Ok(Resolved { revision, is_reliable: is_reliable && !clock.is_doubtful() && !is_stuck })
     }
 
     /// Reads the history of a view, including compacted history if it is kept. Blocks while it reads from disk.

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use stentor_journal::DatabaseError;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::ProgressResponse;
-use stentor_raft::{RaftStatus, Role};
+use stentor_raft::RaftStatus;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -21,6 +21,10 @@ use crate::corruption;
 use crate::proposals::Halt;
 use crate::replication::{Backend, Barrier, Handle, Standing};
 use crate::wait::until;
+
+/// Time for which watches outlast the database of a journal, or the source of a relay. Managed databases take 30 s or more
+/// to fail over, and Kubernetes lists all keys again when a watch ends.
+pub const FAILOVER_TIME: Duration = Duration::from_secs(60);
 
 /// Minimum time that a member gets to take over the leadership before the next one is asked; a tenth of the election
 /// timeout if that is longer, since it says how slow the network may be.
@@ -34,6 +38,7 @@ const CATCH_UP_LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub struct LeaderWatch {
     raft_status: watch::Receiver<RaftStatus>,
     leaderless: watch::Receiver<bool>,
+    lacks_source: watch::Receiver<bool>,
     standing: watch::Receiver<Standing>,
 }
 
@@ -51,12 +56,16 @@ impl LeaderWatch {
 
     /// Returns whether there is a leader now.
     pub fn has_leader(&self) -> bool {
-        self.raft_status.borrow().leader.is_some()
+        self.raft_status.borrow().leader.is_some() && !*self.lacks_source.borrow()
     }
 
-    /// Returns once there has been no leader for three election timeouts. Cancel safe.
+    /// Returns once there has been no leader for three election timeouts, or a relay has lost its source. Cancel safe.
     pub async fn lost(self) {
-        until(self.leaderless, |lost| *lost).await;
+        tokio::select! {
+            biased;
+            () = until(self.leaderless, |lost| *lost) => {}
+            () = until(self.lacks_source, |lost| *lost) => {}
+        }
     }
 
     /// Returns once there has been no leader for `time`, or this member has [halted](LeaderWatch::halted). Cancel safe.
@@ -117,16 +126,6 @@ impl Leadership {
         self.local.raft_status.borrow().leader
     }
 
-    /// Returns the current term if this member is the leader.
-    pub fn leader_term(&self) -> Option<u64> {
-        leader_term(&self.local.raft_status.borrow())
-    }
-
-    /// Waits until [`Leadership::leader_term`] differs from `term`. Cancel safe.
-    pub async fn leader_term_changed(&self, term: Option<u64>) {
-        until(self.local.raft_status.clone(), |status| leader_term(status) != term).await;
-    }
-
     /// Returns the index of the last log entry that this member knows to be committed.
     pub fn committed_index(&self) -> u64 {
         self.local.progress.committed()
@@ -137,6 +136,7 @@ impl Leadership {
         LeaderWatch {
             raft_status: self.local.raft_status.clone(),
             leaderless: self.leaderless.subscribe(),
+            lacks_source: self.local.lacks_source.subscribe(),
             standing: self.local.standing.subscribe(),
         }
     }
@@ -240,7 +240,7 @@ impl Leadership {
     }
 
     /// Transfers leadership to another member if this one is the leader.
-    pub fn transfer(&self, within: Duration) -> BoxFuture<'_, ()> {
+    fn transfer(&self, within: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if !self.local.is_leader() || self.reachable_voters().1 == 1 {
                 return;
@@ -288,8 +288,4 @@ impl Leadership {
         followers.sort_by_key(|follower| std::cmp::Reverse((follower.recent, follower.matched)));
         followers.into_iter().map(|follower| follower.id).collect()
     }
-}
-
-fn leader_term(status: &RaftStatus) -> Option<u64> {
-    (status.role == Role::Leader).then_some(status.term)
 }

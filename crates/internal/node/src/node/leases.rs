@@ -122,8 +122,7 @@ impl Leases {
     /// doesn't exist. Cancel safe.
     ///
     /// # Errors
-    /// Returns `Timeout` if no leader answers in time, `Corrupt` if a relay took over before the leader was elected, or
-    /// the failure of this member if it can't continue.
+    /// Returns `Timeout` if no leader answers in time, or the failure of this member if it can't continue.
     pub fn renew<'a>(&'a self, ids: &'a [i64]) -> BoxFuture<'a, Result<Vec<i64>, ProposeError>> {
         Box::pin(self.by_leader(move || self.renew_here(ids), move |leader| self.backend.renew_leases(leader, ids)))
     }
@@ -145,7 +144,7 @@ impl Leases {
     pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<i64>, ProposeError> {
         // The barrier in here also applies all acknowledged grants, so the lessor doesn't report a new lease as gone.
         self.confirm_leadership().await?;
-        let ttls = self.lessor.renew(ids, || self.local.view()).await?;
+        let ttls = self.lessor.renew(ids).await?;
         // After the renewal, or a new checkpoint could record the old deadline. Before the answer, or the next leader
         // could end the lease earlier than the client was promised.
         self.lessor.reset_checkpoints(ids, &self.proposer).await?;

@@ -1,12 +1,11 @@
 //! What a member knows without asking the others.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use futures::future::BoxFuture;
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use stentor_proto::storagepb::Identity;
-use stentor_proto::storagepb::promotion_record::Phase;
 use stentor_proto::{EtcdError, Revision};
 use stentor_raft::{RaftStatus, Role};
 use stentor_state::auth::UserIdentity;
@@ -23,19 +22,13 @@ use crate::proposals::WriteHealth;
 use crate::replication::{Checksums, Progress, Standing};
 use crate::settings::Settings;
 
-/// What a relay knows about its source. The member passes it on to its clients and to the other members.
+/// What a relay knows about its source. The member passes it on to its clients.
 pub trait SourceStatus: Send + Sync {
     /// Returns the newest known term of the source, if any.
     fn term(&self) -> Option<u64>;
 
-    /// Returns whether the source answers this member.
-    fn is_reachable(&self) -> bool;
-
     /// Returns whether writes and linearizable reads can succeed, as far as known.
     fn is_healthy(&self) -> bool;
-
-    /// Returns the leases whose current TTL was granted or renewed through this member.
-    fn forwarded_leases(&self) -> Vec<i64>;
 }
 
 /// The store of a member and its parameters, which all other handles and the tasks share. Nothing here waits.
@@ -64,8 +57,10 @@ pub struct Local {
     pub(crate) standing: watch::Sender<Standing>,
     /// Cancelled when the store or another member reports that this one was removed. That never happens on a journal.
     pub(crate) removed: CancellationToken,
-    /// Set if the member is a relay.
-    pub(crate) source: OnceLock<Arc<dyn SourceStatus>>,
+    /// Set if the member is a relay, which owns the member.
+    pub(crate) source: OnceLock<Weak<dyn SourceStatus>>,
+    /// True while a relay counts as having no leader, because its source is lost.
+    pub(crate) lacks_source: watch::Sender<bool>,
 }
 
 impl Local {
@@ -130,20 +125,25 @@ impl Local {
     }
 
     /// Makes this member report the status of a relay's source. Call it at most once.
-    pub fn set_source(&self, source: Arc<dyn SourceStatus>) {
+    pub fn set_source(&self, source: Weak<dyn SourceStatus>) {
         if self.source.set(source).is_err() {
             bug!("a member was given a second source");
         }
     }
 
-    /// Returns whether this member is a relay that was not promoted.
+    /// Reports whether a relay has lost its source. While it has, calls that require a leader fail, and such streams end.
+    pub fn set_source_lost(&self, is_lost: bool) {
+        self.lacks_source.send_if_modified(|was_lost| std::mem::replace(was_lost, is_lost) != is_lost);
+    }
+
+    /// Returns whether this member is a relay.
     pub fn has_source(&self) -> bool {
-        self.source.get().is_some() && self.store.promotion().phase() != Phase::Promoted
+        self.source.get().is_some()
     }
 
     /// Returns why writes and linearizable reads would fail, if the source is the reason.
     pub fn source_error(&self) -> Option<&'static str> {
-        (!self.source.get()?.is_healthy()).then_some("the relay can't reach its source, or is far behind it")
+        (!self.source.get()?.upgrade()?.is_healthy()).then_some("the relay can't reach its source, or is far behind it")
     }
 
     /// Returns a response header with this revision.
@@ -167,12 +167,9 @@ impl Local {
     }
 
     /// Returns the term for response headers. Clients may treat a lower term than before as a sign of a stale member,
-    /// so a relay shows the term of the source, and continues above it after a promotion.
+    /// so a relay shows the term of the source.
     fn header_term(&self) -> u64 {
-        let promotion = self.store.promotion();
-        match self.source.get().and_then(|source| source.term()) {
-            Some(term) if promotion.phase() != Phase::Promoted => term,
-            _ => self.raft_status.borrow().term.saturating_add(promotion.source_term),
-        }
+        let of_source = self.source.get().and_then(|source| source.upgrade()?.term());
+        of_source.unwrap_or_else(|| self.raft_status.borrow().term)
     }
 }

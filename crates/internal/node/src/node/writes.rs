@@ -4,14 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use prost::Message as _;
 use stentor_mvcc::work;
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmRequest, PutRequest};
 use stentor_proto::storagepb::{LogEntry, Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
-use stentor_raft::Role;
 use stentor_state::auth::Request;
 use stentor_state::{Alarm, AlarmKind, Answer, Caller};
 use tracing::warn;
@@ -22,9 +20,6 @@ use crate::proposals::{Halt, ProposeError, Proposer};
 use crate::quota::Growth;
 use crate::replication::Handle;
 use crate::shares::{Proposals, work_of};
-
-/// Space in a message between members for everything but its largest entry.
-const BATCH_BYTES: usize = 3 << 20;
 
 /// Proposes writes.
 pub struct Writes {
@@ -98,29 +93,14 @@ impl Writes {
     /// so it is safe after a timeout.
     ///
     /// # Errors
-    /// Returns `NotLeader` if this member is not the leader or was promoted, `RequestTooLarge` if the changes don't
-    /// fit into a message between members, or another [`ProposeError`] if the write fails or its result is unknown.
+    /// Returns a [`ProposeError`] if the write fails or its result is unknown.
     pub fn apply_relayed(&self, changes: Relayed) -> BoxFuture<'_, Result<Revision, ProposeError>> {
         Box::pin(async move {
-            self.check_entry_size(changes.encoded_len())?;
-            let status = *self.local.raft_status.borrow();
-            if status.role != Role::Leader {
-                return Err(EtcdError::NotLeader.into());
-            }
-            // The lists of two leaders must not be mixed.
-            match self.proposer.propose(status.term, Op::Relayed(changes)).await? {
+            match self.proposer.propose(0, Op::Relayed(changes)).await? {
                 Answer::Relayed(revision) => Ok(revision),
-                Answer::Nothing => Err(EtcdError::NotLeader.into()),
                 answer => Err(ProposeError::unexpected(&answer)),
             }
         })
-    }
-
-    /// Refuses an entry that the other members wouldn't accept. Only the entries of a relay can be that large.
-    pub(super) fn check_entry_size(&self, bytes: usize) -> Result<(), EtcdError> {
-        let limit = self.local.settings.max_message_bytes() - BATCH_BYTES;
-        let has_others = self.local.view().members().iter().count() > 1;
-        if has_others && bytes > limit { Err(EtcdError::RequestTooLarge) } else { Ok(()) }
     }
 
     /// Returns the error that keeps the member from writing, temporary or permanent.

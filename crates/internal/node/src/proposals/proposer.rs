@@ -105,9 +105,9 @@ impl Proposer {
     ) -> Result<Answer, ProposeError> {
         let time = self.local.clock.at(begun);
         entry.time_unix_ms = time.unwrap_or_else(|| self.local.clock.unix_ms());
-        // A revision of the source can't be split, however many keys it deletes. Nor can a promotion. The lessor
-        // bounds its checkpoints itself.
-        let is_limited = !matches!(entry.op, Some(Op::Relayed(_) | Op::Promotion(_) | Op::LeaseCheckpoint(_)));
+        // A revision of the source can't be split, however many keys it deletes. The lessor bounds its checkpoints
+        // itself.
+        let is_limited = !matches!(entry.op, Some(Op::Relayed(_) | Op::LeaseCheckpoint(_)));
         let bytes = if is_limited { entry.encoded_len() } else { 0 };
         if bytes > self.local.settings.max_request_bytes {
             return Err(EtcdError::RequestTooLarge.into());

@@ -10,7 +10,6 @@ use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{
     Clocks, Empty, HashKvRequest, HashKvResponse, LeaseIds, MembersRequest, MembersResponse, ProgressResponse,
-    ReachesSourceResponse,
 };
 use tokio::time::Instant;
 use tonic::Status;
@@ -141,13 +140,6 @@ impl dyn Backend {
             Response::Checksum(answer) => Ok(answer.checksum),
             _ => Err(unfit()),
         }
-    }
-
-    /// Asks another member whether it reaches the source.
-    pub(crate) async fn reaches_source(&self, of: u64) -> Result<ReachesSourceResponse, Status> {
-        let request = Request::ReachesSource(Default::default());
-        let Response::ReachesSource(answer) = self.call(of, request).await? else { return Err(unfit()) };
-        Ok(answer)
     }
 
     /// Passes a question to the services of another member.

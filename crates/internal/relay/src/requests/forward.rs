@@ -115,7 +115,7 @@ impl Requests {
         let for_stream = connection.max_streams().map_or(0, |max| MAX_WAITING_BYTES / (max as usize / 2).max(2));
         let size = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
         let share = self.waiting_bytes.share(client, revoked);
-        // `streams.rs` limits the open renewals. etcd answers each in a frame of its own, and h2 would close the shared
+        // `renewals.rs` limits the open renewals. etcd answers each in a frame of its own, and h2 would close the shared
         // connection if too many small frames stayed unread.
         let queue_bytes = if matches!(purpose, Purpose::Lease) { usize::MAX } else { QUEUE_BYTES };
         let limits = Limits { queue_bytes, unread_bytes: unread_bytes.max(for_stream), stall_time: Some(STALL_TIME) };

@@ -3,7 +3,8 @@
 use axum::body::Body;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
-use http::{HeaderMap, Response};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message;
@@ -25,10 +26,27 @@ pub(super) fn decode<M: Message + Default>(framed: &Bytes) -> Option<M> {
 
 /// Returns a framed message without unknown fields, which could make it as large as any request. `None` if it is invalid.
 pub(super) fn plain<M: Message + Default>(framed: &Bytes) -> Option<Bytes> {
-    let message = decode::<M>(framed)?;
-    let mut plain = Vec::new();
-    framing::append(&mut plain, |to| message.encode(to)).ok()?;
-    Some(plain.into())
+    encode(&decode::<M>(framed)?)
+}
+
+/// Encodes a message with its prefix. `None` if it is too large for gRPC.
+fn encode(message: &impl Message) -> Option<Bytes> {
+    let mut framed = Vec::new();
+    framing::append(&mut framed, |to| message.encode(to)).ok()?;
+    Some(framed.into())
+}
+
+/// Returns a successful response with one small message.
+pub(super) fn respond(message: &impl Message) -> Response<Body> {
+    let frames = encode(message).map(Frame::data).into_iter().chain([trailers(&Status::ok(""))]);
+    response(stream::iter(frames.map(Ok)))
+}
+
+/// Returns a response whose status is the last of these frames.
+pub(super) fn response(frames: impl Stream<Item = Received> + Send + 'static) -> Response<Body> {
+    let mut response = Response::new(body(frames));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
 }
 
 /// Returns the revision in the header of a response. `response` needn't be complete after the header.
@@ -83,11 +101,6 @@ mod tests {
 
     use super::*;
 
-    fn encode(message: &impl Message) -> Bytes {
-        let message = message.encode_to_vec();
-        [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
-    }
-
     fn response() -> PutResponse {
         let header = ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision: 7, raft_term: u64::MAX };
         let pair = KeyValue { value: vec![1; 300].into(), ..KeyValue::default() };
@@ -96,15 +109,15 @@ mod tests {
 
     #[test]
     fn a_framed_message_is_decoded() {
-        assert_eq!(decode(&encode(&response())), Some(response()));
+        assert_eq!(decode(&encode(&response()).unwrap()), Some(response()));
     }
 
     #[test]
     fn the_revision_is_read_from_the_start_of_a_response() {
-        let bytes = encode(&response());
+        let bytes = encode(&response()).unwrap();
         assert_eq!(header_revision(&bytes), Revision::new(7));
         assert_eq!(header_revision(&bytes[..60]), Revision::new(7));
         assert_eq!(header_revision(&bytes[..20]), None);
-        assert_eq!(header_revision(&encode(&PutResponse::default())), None);
+        assert_eq!(header_revision(&encode(&PutResponse::default()).unwrap()), None);
     }
 }

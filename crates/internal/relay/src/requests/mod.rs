@@ -11,18 +11,19 @@
 //! | `read` | answers ranges and read-only transactions from the local store |
 //! | `watch` | serves watches locally, with events from the source if the copy lacks them |
 //! | `users` | learns whom a token belongs to, for the audit log |
-//! | `takeover`, `streams` | move calls and streams to the local services during a promotion |
+//! | `renewals` | forwards lease renewals, a bounded number at a time |
+//! | `members` | lists the relay as the only member, and refuses to administer the source |
 
 mod credentials;
 mod forward;
 mod logins;
+mod members;
 mod messages;
 mod permissions;
 mod read;
 mod read_ahead;
+mod renewals;
 mod shares;
-mod streams;
-mod takeover;
 mod users;
 mod watch;
 mod write;
@@ -35,22 +36,23 @@ use axum::middleware::{self, Next};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
+use http_body_util::BodyExt as _;
 use stentor_client::raw::Purpose;
 use stentor_node::LoginThrottle;
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Handling, methods};
+use stentor_proto::relaypb::relay_server::RelayServer;
 use stentor_watch::Hub;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
 use tonic::service::Routes;
+use tonic::{Code, Status};
 
 use self::permissions::Permissions;
 use self::shares::Shares;
 use self::users::Users;
-use crate::alarm;
-use crate::promotion::{Promoter, PromotionSettings};
 use crate::relay::Relay;
+use crate::service::RelayService;
 
 /// Maximum size of a call's path and metadata in bytes. The source may answer larger ones by closing the connection,
 /// which all clients share.
@@ -79,7 +81,7 @@ impl Call {
 #[derive(Clone)]
 pub struct Requests {
     relay: Arc<Relay>,
-    pub(crate) permissions: Arc<Permissions>,
+    permissions: Arc<Permissions>,
     users: Arc<Users>,
     logins: Arc<LoginThrottle>,
     /// Limits the watches of clients that apply backpressure at the source.
@@ -91,7 +93,6 @@ pub struct Requests {
     renewal_streams: Shares,
     /// Snapshots that the source is sending.
     snapshots: Shares,
-    pub(crate) promoter: Option<Arc<Promoter>>,
     /// Task that asks the source about permissions. It ends with the last clone.
     _monitor: Arc<AbortOnDropHandle<()>>,
 }
@@ -111,16 +112,7 @@ impl Requests {
             waiting_streams: Shares::default(),
             renewal_streams: Shares::default(),
             snapshots: Shares::default(),
-            promoter: None,
         }
-    }
-
-    /// Lets clients promote the relay.
-    #[must_use]
-    pub fn with_promotion(self, settings: PromotionSettings) -> Requests {
-        // The clone has no promoter, so the task doesn't keep itself alive.
-        let promoter = Promoter::start(self.clone(), settings);
-        Requests { promoter: Some(Arc::new(promoter)), ..self }
     }
 
     /// Waits until all calls can be answered: the copy has caught up with the source, and it is known whether the source
@@ -128,10 +120,7 @@ impl Requests {
     pub fn ready(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.relay.ready().await;
-            tokio::select! {
-                () = self.permissions.learned() => {}
-                () = self.relay.promotion().promoted() => {}
-            }
+            self.permissions.learned().await;
         })
     }
 
@@ -145,11 +134,16 @@ impl Requests {
     pub fn wrap(&self, routes: Routes, hub: &Arc<Hub>) -> Routes {
         self.relay.hub.get_or_init(|| Arc::downgrade(hub));
         let layer = middleware::from_fn_with_state(self.clone(), answer);
+        let routes = routes.add_service(RelayServer::new(RelayService { relay: self.relay.clone(), hub: hub.clone() }));
         Routes::from(routes.into_axum_router().layer(layer))
     }
 
-    /// Answers a call before a promotion.
-    async fn as_relay(&self, handling: Handling, call: &Call) -> Answer {
+    /// Answers a call with one request.
+    async fn answer_call(&self, handling: Handling, request: Request<Body>, next: Next) -> Answer {
+        let (parts, body) = request.into_parts();
+        // The transport limits the size of the message, and refuses a second one.
+        let message = body.collect().await.map_err(|error| Status::from_error(error.into()))?.to_bytes();
+        let call = &Call { received: Request::from_parts(parts, message), next };
         let forward = |purpose| self.forward(call.request(), purpose);
         match handling {
             Handling::Administration => {
@@ -162,18 +156,22 @@ impl Requests {
             Handling::WaitingWrite => self.write(call, Purpose::Waiting).await,
             Handling::Compaction => self.compact(call).await,
             Handling::Forward if call.received.uri().path() == logins::AUTHENTICATE => self.log_in(call).await,
-            Handling::Forward | Handling::AccountChange => Ok(forward(Purpose::Call).await),
-            Handling::ForwardRead => {
-                self.relay.ensure_unfenced(alarm::MAX_AGE).await?;
-                Ok(forward(Purpose::Call).await)
+            Handling::Forward => Ok(forward(Purpose::Call).await),
+            Handling::AccountChange => {
+                let mut response = forward(Purpose::Call).await;
+                // After an unknown outcome, which any client can cause, the periodic check notices the change.
+                if messages::status(&mut response).await.is_none_or(|status| status.code() == Code::Ok) {
+                    self.permissions.accounts_changed().await;
+                }
+                Ok(response)
             }
-            Handling::Grant => {
-                let layer = self.clone();
-                Ok(messages::inspect(forward(Purpose::Call).await, move |message| layer.note_lease(message)))
-            }
+            Handling::Refused => Err(self.refusal()),
+            Handling::Alarm => self.alarm(call).await,
+            Handling::MemberList => Ok(self.member_list()),
             Handling::Hash => self.hash(call.request()).await,
             Handling::ForwardLarge => Ok(forward(Purpose::Bulk).await),
-            Handling::Local | Handling::Watch | Handling::ForwardRenewals | Handling::ForwardStream => {
+            Handling::ForwardStream => Ok(forward(Purpose::Waiting).await),
+            Handling::Local | Handling::Watch | Handling::ForwardRenewals => {
                 unreachable!("`answer` has served {handling:?}")
             }
         }
@@ -199,23 +197,16 @@ fn metadata_bytes(uri: &http::Uri, headers: &HeaderMap) -> usize {
     fields.sum::<usize>() + uri.query().map_or(0, str::len)
 }
 
-async fn answer(State(requests): State<Requests>, mut request: Request<Body>, next: Next) -> Response<Body> {
+async fn answer(State(requests): State<Requests>, request: Request<Body>, next: Next) -> Response<Body> {
     // The local services refuse methods that they don't know.
     match methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay) {
-        Handling::Local => {
-            // `RelayService` needs this.
-            request.extensions_mut().insert(requests);
-            next.run(request).await
-        }
-        _ if requests.relay.promotion().is_promoted() => requests.as_promoted(request, next).await,
+        Handling::Local => next.run(request).await,
         _ if metadata_bytes(request.uri(), request.headers()) > MAX_METADATA_BYTES => {
             let text = format!("stentor: a relay accepts at most {MAX_METADATA_BYTES} bytes of metadata");
             Status::invalid_argument(text).into_http()
         }
-        // Streams handle a promotion by themselves.
         Handling::Watch => requests.watch(request, next).await,
-        Handling::ForwardRenewals => requests.stream(Purpose::Lease, request, next),
-        Handling::ForwardStream => requests.stream(Purpose::Waiting, request, next),
-        handling => requests.across_promotion(handling, request, next).await.unwrap_or_else(Status::into_http),
+        Handling::ForwardRenewals => requests.renewals(request),
+        handling => requests.answer_call(handling, request, next).await.unwrap_or_else(Status::into_http),
     }
 }

@@ -20,7 +20,6 @@ use http::HeaderMap;
 use stentor_client::ErrorKind;
 use stentor_client::raw::{Error as Fault, Purpose};
 use stentor_mvcc::{Commit, Observer};
-use stentor_node::Promotion;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -34,9 +33,7 @@ use tracing::info;
 
 use super::credentials::Credentials;
 use super::forward::CONNECTION_TIME;
-use crate::contact::Contact;
 use crate::relay::Relay;
-use crate::source::Source;
 
 /// Time between two checks whether authentication was enabled, or permissions were changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,10 +72,8 @@ pub(super) struct Newest {
 pub(super) type WireRange = (Bytes, Bytes);
 
 /// Checks permissions at the source.
-pub(crate) struct Permissions {
-    contact: Arc<Contact>,
-    source: Source,
-    promotion: Arc<Promotion>,
+pub(super) struct Permissions {
+    relay: Arc<Relay>,
     /// Number of shared calls that have begun.
     asked: AtomicU64,
     /// Requests another shared call.
@@ -114,12 +109,10 @@ impl Known {
 
 impl Permissions {
     /// Creates the checks for the clients of `relay`. They need [`Permissions::run`].
-    pub(super) fn new(relay: &Relay) -> Arc<Permissions> {
+    pub(super) fn new(relay: &Arc<Relay>) -> Arc<Permissions> {
         let copied = (relay.revision(), Instant::now());
         let permissions = Arc::new(Permissions {
-            contact: relay.contact.clone(),
-            source: relay.source().clone(),
-            promotion: relay.node().promotion.clone(),
+            relay: relay.clone(),
             asked: AtomicU64::new(0),
             wanted: Notify::new(),
             latest: watch::Sender::new((0, Err(EtcdError::NoLeader.into()))),
@@ -131,16 +124,9 @@ impl Permissions {
         permissions
     }
 
-    /// Makes the shared calls, and checks for changed permissions until a promotion. Never returns.
+    /// Makes the shared calls, and checks for changed permissions. Never returns.
     pub(super) async fn run(self: Arc<Self>) {
-        let monitoring = async {
-            tokio::select! {
-                biased;
-                () = self.promotion.promoted() => {}
-                () = self.monitor() => {}
-            }
-        };
-        futures::future::join(self.make_shared_calls(), monitoring).await;
+        futures::future::join(self.make_shared_calls(), self.monitor()).await;
     }
 
     /// Waits until it is known whether the source requires authentication. Cancel safe.
@@ -214,12 +200,12 @@ impl Permissions {
     }
 
     /// Returns whether the source is known to require no authentication, as of its last answer.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         self.known.borrow().is_required == Some(false)
     }
 
     /// Like [`Permissions::administration`], but never succeeds without the source.
-    pub(crate) async fn ask_administration(&self, headers: &HeaderMap) -> Result<(), Status> {
+    async fn ask_administration(&self, headers: &HeaderMap) -> Result<(), Status> {
         let caller = Credentials::of(headers);
         // Only administrators may list the users.
         let call = |channel| {
@@ -274,7 +260,9 @@ impl Permissions {
             }
             let asked_at = Instant::now();
             if refused_at.is_none_or(|at| at.elapsed() >= STATUS_RETRY_DELAY) {
-                let Ok(status) = timeout(CONNECTION_TIME, self.source.client().auth_status()).await else { continue };
+                let Ok(status) = timeout(CONNECTION_TIME, self.relay.source().client().auth_status()).await else {
+                    continue;
+                };
                 match status {
                     Ok(status) if auth_revision.replace(status.revision) == Some(status.revision) => {}
                     // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
@@ -342,7 +330,7 @@ impl Permissions {
             self.wanted.notified().await;
             let number = self.asked.fetch_add(1, Ordering::SeqCst) + 1;
             let asked_at = Instant::now();
-            let any_key = (self.source.first_key(), Bytes::new());
+            let any_key = (self.relay.source().first_key(), Bytes::new());
             let newest = self.ask(&Credentials::default(), &[any_key]).await;
             self.known.send_modify(|known| match &newest {
                 Ok(_) => {
@@ -376,7 +364,7 @@ impl Permissions {
             async {
                 let response = KvClient::new(channel).txn(request).await?;
                 let header = response.get_ref().header;
-                self.contact.saw_term(header.unwrap_or_default().raft_term);
+                self.relay.saw_term(header.unwrap_or_default().raft_term);
                 Ok(Newest { revision: revision(header)?, is_verified: !response.metadata().contains_key(UNVERIFIED) })
             }
         };
@@ -390,7 +378,7 @@ impl Permissions {
     {
         let calling = async {
             for _ in 0..ATTEMPTS {
-                let connection = self.source.connection(Purpose::Call).await;
+                let connection = self.relay.source().connection(Purpose::Call).await;
                 match call(connection.channel.clone()).await {
                     Ok(answer) => {
                         connection.succeeded();
@@ -418,10 +406,9 @@ impl Permissions {
 
 impl Observer for Permissions {
     fn committed(&self, commit: &Commit) {
-        let is_promoted = self.promotion.is_promoted();
         // A commit can't satisfy any waiting task, so none is woken.
         self.known.send_if_modified(|known| {
-            if commit.revision > known.copied.0 && !is_promoted {
+            if commit.revision > known.copied.0 {
                 known.copied = (commit.revision, Instant::now());
                 self.doubts.fetch_add(u64::from(!known.is_current()), Ordering::SeqCst);
             }

@@ -19,7 +19,6 @@ use tonic::Status;
 use super::credentials::Credentials;
 use super::permissions::{MAX_RANGES, UNVERIFIED, WireRange};
 use super::{Answer, Call, Requests, messages};
-use crate::alarm;
 
 /// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
@@ -64,12 +63,6 @@ impl Requests {
     async fn read(&self, call: &Call, read: Option<Read>) -> Answer {
         let Some(read) = read else { return Ok(call.locally().await) };
         let is_linearizable = read.consistency == Consistency::Linearizable;
-        if is_linearizable
-            && let Err(error) = self.relay.ensure_unfenced(alarm::MAX_AGE).await
-            && !self.relay.promotion().is_promoted()
-        {
-            return Err(error.into());
-        }
         let is_usable = self.relay.status().borrow().is_ready && !self.relay.is_copy_given_up();
         if is_usable
             && self.is_in_copy(&read)
@@ -82,19 +75,6 @@ impl Requests {
             if refusal.is_none_or(|refusal| refusal.message() != EtcdError::Compacted.text()) {
                 return Ok(response);
             }
-        }
-        self.forward_read(call, read.consistency).await
-    }
-
-    /// Forwards a read, unless the source is outdated because of a promotion.
-    async fn forward_read(&self, call: &Call, consistency: Consistency) -> Answer {
-        let node = self.relay.node();
-        // Another member may have been promoted, and acknowledged writes since.
-        if consistency == Consistency::Linearizable {
-            node.reads.catch_up().await?;
-        }
-        if node.promotion.is_promoted() {
-            return Ok(self.as_promoted(call.request(), call.next.clone()).await);
         }
         let mut response = self.forward(call.request(), Purpose::Bulk).await;
         if !self.relay.verification.is_verified() {

@@ -51,9 +51,6 @@ impl Requests {
     /// authentication. Cancel safe.
     pub fn caller<'a>(&'a self, headers: &'a HeaderMap) -> BoxFuture<'a, Option<Caller>> {
         Box::pin(async move {
-            if self.relay.promotion().is_promoted() {
-                return None;
-            }
             let credentials = Credentials::of(headers);
             let nobody = || (!self.permissions.is_open()).then_some(Caller::Anonymous);
             let Some(token) = credentials.token().filter(|token| token.len() <= MAX_METADATA_BYTES) else {

@@ -63,8 +63,7 @@ impl<'a> Request<'a> {
             | Op::Relayed(_)
             | Op::BeginLineage(_)
             | Op::ClockJump(_)
-            | Op::JournalCursor(_)
-            | Op::Promotion(_) => Request::Administration,
+            | Op::JournalCursor(_) => Request::Administration,
         }
     }
 }

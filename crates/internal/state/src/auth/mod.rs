@@ -22,7 +22,7 @@ use rpds::{HashTrieMapSync, RedBlackTreeMapSync};
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::{Attachments, Error};
 use stentor_proto::authpb::{self, Permission};
-use stentor_proto::storagepb::{AuthRecord, Takeover, UserRecord};
+use stentor_proto::storagepb::{AuthRecord, UserRecord};
 use stentor_proto::{EtcdError, KeyInterval};
 
 use crate::tables::{load_record, load_rows};
@@ -228,14 +228,6 @@ impl Auth {
         // A store without users needs no records.
         let state = (self.revision > 1).then(|| (STATE_KEY.to_vec(), self.state_record()));
         state.into_iter().chain(users).chain(roles)
-    }
-
-    /// Returns the users and roles of another cluster, or `None` if one of them is invalid.
-    pub(crate) fn imported(takeover: &Takeover) -> Option<Auth> {
-        let mut auth = takeover.auth.map(Auth::without_users).unwrap_or_default();
-        takeover.users.iter().try_for_each(|user| auth.insert_user(user.clone()))?;
-        takeover.roles.iter().try_for_each(|role| auth.insert_role(role.clone()))?;
-        Some(auth)
     }
 
     fn without_users(record: AuthRecord) -> Auth {

@@ -227,19 +227,6 @@ impl Change {
     }
 }
 
-/// Reads only the leases, users and roles of a snapshot of etcd.
-///
-/// # Errors
-/// Returns an [`ImportError`] if the file is not a valid snapshot of a supported version.
-pub fn read_tables(file: impl Read + Seek) -> Result<TableRows, ImportError> {
-    let mut database = Database::open(file)?;
-    database.version()?;
-    if database.bucket(KEY)?.is_none() {
-        return Err(ImportError::NotOfEtcd(KEY));
-    }
-    database.rows()
-}
-
 fn is_name(name: &[u8]) -> bool {
     str::from_utf8(name).is_ok()
 }

@@ -38,7 +38,7 @@ mod schema;
 
 pub use bbolt::{Error as DatabaseError, is_bbolt};
 pub use export::{ExportError, export};
-pub use import::{EtcdSnapshot, ImportError, Warning, read_tables};
+pub use import::{EtcdSnapshot, ImportError, Warning};
 pub use kine::KineKeys;
 
 #[cfg(test)]

@@ -24,11 +24,7 @@ test("alarms name their member", () => {
   assert.equal(describeAlarm("etcdserver: no leader", []), "no leader");
 });
 
-test("the members of etcd are listed without their state", async () => {
-  async function call(path) {
-    if (path !== "cluster/member/list") throw new CallError(Code.UNIMPLEMENTED, "unknown service");
-    return { members: [{ ID: "7", name: "a" }] };
-  }
-  const [{ id, isReachable, lagEntries }] = await loadMembers({ call });
-  assert.deepEqual([id, isReachable, lagEntries], ["7", null, null]);
+test("a relay of etcd lists no members", async () => {
+  const call = () => Promise.reject(new CallError(Code.UNIMPLEMENTED, "unknown service"));
+  assert.deepEqual(await loadMembers({ call }), []);
 });

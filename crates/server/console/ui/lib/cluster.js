@@ -27,7 +27,7 @@ export async function loadCluster(gateway, signal, request = {}) {
     quotaBytes: Number(status.dbSizeQuota ?? 0),
     members,
     // A relay reports its own status, but the members of its source.
-    isRelay: members.length > 0 && !members.some(({ isSelf }) => isSelf),
+    isRelay: !members.some(({ isSelf }) => isSelf),
     alarms: (status.errors ?? []).map((error) => describeAlarm(error, members)),
   };
 }
@@ -38,7 +38,7 @@ export async function isRelaying(signal) {
   return /^stentor_relay_connected 1/m.test(await response.text());
 }
 
-/** Returns the members. `isReachable` and `lagEntries` are null if they are unknown. */
+/** Returns the members, or none at a relay of etcd. `lagEntries` is null if it is unknown. */
 export async function loadMembers(gateway, signal, request = {}) {
   try {
     const { members = [] } = await gateway.call("introspection/members", request, signal);
@@ -53,23 +53,14 @@ export async function loadMembers(gateway, signal, request = {}) {
       details: member.details,
     }));
   } catch (error) {
-    // A relay of etcd can only list the members of its source.
     if (error.code !== Code.UNIMPLEMENTED) throw error;
-    const { members = [] } = await gateway.call("cluster/member/list", {}, signal);
-    return members.map(({ ID, name, isLearner, clientURLs = [] }) => ({
-      id: ID,
-      name,
-      isLearner,
-      urls: clientURLs,
-      isReachable: null,
-      lagEntries: null,
-    }));
+    return [];
   }
 }
 
 /** Says how many committed log entries a member doesn't have yet. */
 export function describeLag({ isReachable, lagEntries }) {
-  if (isReachable === false) return "unreachable";
+  if (!isReachable) return "unreachable";
   return lagEntries === null ? "lag unknown" : lagEntries > 0 ? `${count(lagEntries)} behind` : "up to date";
 }
 

@@ -25,6 +25,7 @@ function Members() {
     <${Problem} error=${error} />
     <${Alarms} cluster=${data} />
     ${faulty?.map(({ name, details }) => html`<${Notice} tone="danger">${name} can't write: ${details.write_error}<//>`)}
+    ${data?.members.length === 0 && html`<${Notice}>A relay can't show the members of etcd.<//>`}
     <section class="card ${error ? "stale" : ""}" aria-label="Members">
       <div class="toolbar"><h1>${data?.isRelay ? "Members of the source" : "Members"}</h1></div>
       <div class="scroll" tabindex="0" role="group" aria-label="Table of members">
@@ -47,7 +48,7 @@ function Member({ member }) {
     quota_bytes > 0 ? gauge(used_bytes, quota_bytes, `${used} of ${size(Number(quota_bytes))}`) : `${used}, no limit`;
   const role = isLeader ? "leader" : isLearner ? "learner" : isReachable ? "follower" : "member";
   return html`
-    <tr class=${isReachable === false ? "slow" : ""}>
+    <tr class=${isReachable ? "" : "slow"}>
       <td class="wide" title="ID ${hexId(id)}"><${MemberName} ...${member} /></td>
       <td><span class="badge ${isLeader ? "accent" : ""}">${role}</span></td>
       <td class="lag">${describeLag(member)}</td>

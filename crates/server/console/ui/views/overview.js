@@ -39,6 +39,7 @@ export function Overview() {
       <${Writes} />
       <section class="card stat members" aria-label="Members">
         <h2><a href=${link("cluster")}>${cluster?.isRelay ? "Members of the source" : "Members"}</a></h2>
+        ${cluster?.members.length === 0 && "A relay can't show the members of etcd."}
         <ul tabindex="0">${cluster?.members.map((member) => html`<${Member} key=${member.id} member=${member} />`)}</ul>
       </section>
       <${Storage} cluster=${cluster} />
@@ -80,7 +81,7 @@ function Writes() {
 
 export function MemberName({ name, isSelf, isReachable }) {
   return html`
-    <span class="dot ${isReachable === false ? "danger" : isReachable ? "good" : ""}" />
+    <span class="dot ${isReachable ? "good" : "danger"}" />
     <span class="name">${name}</span>
     ${isSelf && html`<span class="badge self" title="This member serves the page">connected</span>`}
   `;

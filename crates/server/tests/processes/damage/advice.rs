@@ -207,15 +207,17 @@ async fn data_is_intact_after_etcd_was_started_on_it() {
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_kept_and_a_new_one_can_be_made() {
+async fn a_damaged_copy_is_replaced_and_no_member_starts_on_one() {
     let source = Server::start(stentor(), &[]).unwrap();
     let written = Written::to(&source).await;
     let mut relay = Server::start_relay(stentor(), &source.endpoint(), &[]).unwrap();
     stop(&mut relay).await;
     assert!(relay.data_dir().join("member").is_file(), "etcd must not start there");
-    Part::Segment.damage(&relay.data_dir().join("node"), Harm::Flip);
-    says(&refusal(&mut relay).await, "start the relay with a new --data-dir");
-    relay.set_data_dir(relay.path("new"));
+    relay.source = None;
+    says(&refusal(&mut relay).await, "is the directory of a relay");
+    relay.source = Some(source.endpoint());
+    Part::Segment.damage(&relay.data_dir().join("relay-copy"), Harm::Flip);
     relay.spawn().unwrap();
     written.is_served_by(&mut relay).await;
+    relay.wait_for_log("starting again with an empty store").unwrap();
 }

@@ -88,18 +88,3 @@ async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_syste
     let places = [folder.join("log"), other_disk.path().join(folder.file_name().unwrap())];
     assert_eq!(places.iter().flat_map(|place| named(place, |name| name.ends_with(".log"))).count(), 1);
 }
-
-#[tokio::test]
-async fn a_member_of_a_relay_is_repaired_by_the_others() {
-    let source = Server::start(stentor(), &[]).unwrap();
-    let written = Written::to(&source).await;
-    let mut three = Server::new_cluster(stentor(), 3, &QUICK).unwrap();
-    three.iter_mut().for_each(|member| member.source = Some(source.endpoint()));
-    Server::start_all(&mut three).unwrap();
-    three[0].kill();
-    let copy = three[0].data_dir().join("node");
-    Part::Segment.damage(&copy, Harm::Flip);
-    three[0].spawn().unwrap();
-    written.is_served_by(&mut three[0]).await;
-    assert_eq!(named(&copy, |name| name.starts_with("damaged.")).len(), 1);
-}

@@ -24,7 +24,7 @@ const HEADER_BYTES: usize = 10_000;
 
 /// These would change the server for everybody, so the attacker calls them without a token. It calls all others as
 /// `root`, whose requests get furthest.
-const FORBIDDEN: [&str; 4] = ["AuthEnable", "AuthDisable", "RelayPromote", "RelayDetach"];
+const FORBIDDEN: [&str; 2] = ["AuthEnable", "AuthDisable"];
 
 static PADDING: LazyLock<Bytes> = LazyLock::new(|| vec![b' '; MESSAGE_BYTES].into());
 

@@ -34,7 +34,6 @@ fn cells(method: &Method) -> [&'static str; 7] {
         ("Lock", "Lock") | ("Election", "Campaign" | "Leader" | "Observe") => "turns",
         ("Auth", "Authenticate") => "login",
         ("Auth", "UserAdd" | "UserChangePassword") => "root",
-        ("Relay", "RelayPromote" | "RelayDetach") => "root",
         _ => "small",
     };
     let has_large_answers = matches!(service, "KV" | "History") && method.name != "Compact";
@@ -53,7 +52,11 @@ fn cells(method: &Method) -> [&'static str; 7] {
         },
         "client",
         match method.relay {
-            Handling::Local | Handling::Administration | Handling::Range | Handling::Watch => "local",
+            Handling::Local | Handling::Administration | Handling::Range | Handling::Watch | Handling::MemberList => {
+                "local"
+            }
+            Handling::Refused => "refused",
+            Handling::Alarm => "refused if it writes",
             Handling::Transaction => "forwarded if it writes",
             _ => "forwarded",
         },

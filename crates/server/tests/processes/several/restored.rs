@@ -198,27 +198,6 @@ async fn watchers_notice_every_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_relay_takes_scheduled_snapshots_once_it_is_promoted_and_they_can_be_restored() {
-    let mut source = start(&[]);
-    let backups = tempfile::tempdir().unwrap();
-    kv(&source).await.put(put("k", "saved")).await.unwrap();
-    let flag = format!("--snapshot-dir={}", backups.path().display());
-    let relay = Server::start_relay(&source.binary, &source.endpoint(), &[&flag]).unwrap();
-    until_logged(&relay, "no scheduled snapshots are taken until", 1).await;
-    assert_eq!(fs::read_dir(backups.path()).unwrap().count(), 0);
-
-    let mut promote = ctl_command(programs::stentorctl());
-    let output = promote.args(["--endpoints", &relay.endpoint(), "relay", "promote"]).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    until_logged(&relay, "saved a scheduled snapshot", 1).await;
-    let mut files = fs::read_dir(backups.path()).unwrap().map(|entry| entry.unwrap().path());
-    let file = files.find(|path| path.extension().unwrap() == "snap").unwrap();
-    restore(&mut source, &file, false);
-    source.wait_for_log(READY).unwrap();
-    assert_eq!(read(&source).await.0, "saved");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_is_added_after_a_restore_joins_with_auto() {
     let mut two = Server::new_cluster(stentor(), 2, &[FAST[0], FAST[1], "--initial-cluster-state=auto"]).unwrap();
     two[0].peer = two[0].peer.take().map(|peer| Peer::alone(&peer.name, &peer.url));

@@ -15,7 +15,6 @@ mod log;
 mod migration;
 mod patroni;
 mod postgresql;
-mod promotion;
 mod relay;
 mod relay_faults;
 mod session;

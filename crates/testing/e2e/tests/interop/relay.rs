@@ -54,6 +54,11 @@ fn etcdctl_works_through_a_relay() -> Result<()> {
         tool.prints(&["lease", "revoke", &lease], &format!("lease {lease} revoked\n"))?;
         tool.prints(&["get", "held"], "")?;
 
+        // One more member would cost this source its quorum.
+        let refused = tool.run_with(&["member", "add", "second", "--peer-urls=http://127.0.0.1:1"], "");
+        ensure!(refused.code != 0 && refused.err.contains(&source.address()), "{refused:?}");
+        assert_eq!(tool.json(&["member", "list"])?["members"][0]["clientURLs"][0], relay.endpoint());
+
         tool.prints(&["compaction", "4"], "compacted revision 4\n")?;
         let refused = tool.run_with(&["get", "a", "--rev=2"], "");
         ensure!(refused.err.contains("required revision has been compacted"), "{refused:?}");
@@ -115,43 +120,27 @@ async fn watches_are_complete_after_kills_of_source_and_relay() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_copy_on_disk_keeps_its_prefix() -> Result<()> {
-    let (_source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
-    relay.set_variable("STENTOR_PREFIX", Some("/a/"));
-    let refusal = relay.restart().err().context("the relay has started with another prefix")?;
-    ensure!(refusal.to_string().contains("was created with --prefix"), "{refusal}");
-    Ok(())
-}
-
 #[tokio::test]
-async fn a_copy_that_compaction_has_overtaken_is_kept_and_can_be_promoted() -> Result<()> {
-    let (mut source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
+async fn a_copy_on_disk_that_cannot_be_continued_is_replaced() -> Result<()> {
+    let (source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
     let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(TIMEOUT).build();
-    let (client, direct) = (connect(&relay)?, connect(&source)?);
-    for copied in ["first", "second"] {
-        client.put("k", copied).await?;
-        relay.kill();
-        direct.put("k", "missed").await?;
-        direct.compact(direct.put("k", "newest").await?).await?;
-        relay.restart()?;
-        assert_eq!(client.get("k").await?.context("no key")?.value(), "newest");
-    }
-    source.kill();
+    let direct = connect(&source)?;
+    // The first copy is overtaken by a compaction, and the second lacks keys of the next one.
     relay.kill();
-    let directory = relay.data_dir();
-    std::fs::remove_dir_all(directory.join("node"))?;
-    std::fs::rename(directory.join("node.previous"), directory.join("node"))?;
-    std::fs::write(directory.join("source-backup.db"), "")?;
-    relay.restart()?;
-    Tool::new(programs::stentorctl(), &relay.endpoint()).run(&["relay", "promote", "--force"])?;
-    assert_eq!(client.get("k").await?.context("no key")?.value(), "second");
+    direct.put("k", "missed").await?;
+    direct.compact(direct.put("k", "newest").await?).await?;
+    for prefix in [None, Some("/a/"), None] {
+        relay.set_variable("STENTOR_PREFIX", prefix);
+        relay.restart()?;
+        let pair = connect(&relay)?.get("k").serializable().await?;
+        assert_eq!(pair.context("no key")?.value(), "newest");
+    }
     Ok(())
 }
 
 #[tokio::test]
 async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> Result<()> {
-    let (mut source, mut relay) = start(&programs::etcd_or_stentor(), &["--discard-diverged-copy"])?;
+    let (mut source, mut relay) = start(&programs::etcd_or_stentor(), &[])?;
     let connect = |server: &Server| Client::builder([server.endpoint()]).call_timeout(TIMEOUT).build();
     let (client, direct) = (connect(&relay)?, connect(&source)?);
     client.put("db", "old").await?;

@@ -34,9 +34,6 @@ const TIMES: [&str; 2] = ["--heartbeat-interval=29", "--election-timeout=271"];
 /// Maximum time for a leader to hand over, as in the server process.
 const HAND_OVER_TIME: Duration = Duration::from_millis(500);
 
-/// Function that adapts each member before it serves.
-type Adapt = Box<dyn Fn(Member, &Metrics) -> Member + Send + Sync>;
-
 /// A [`Cluster`] in this process. Its members are numbered from 1, and each one listens on the port with its number.
 pub struct TestCluster {
     /// Links between the members.
@@ -51,7 +48,6 @@ pub struct TestCluster {
     /// Number of starts of members so far.
     runs: u64,
     flags: Vec<String>,
-    adapt: Adapt,
     started: Instant,
     peer_ports: Arc<Mutex<BTreeMap<usize, MemoryPort>>>,
     hosts: BTreeMap<usize, Host>,
@@ -81,25 +77,15 @@ fn url(number: usize) -> String {
 impl TestCluster {
     /// Starts a new cluster with additional flags. Returns when there is a leader.
     pub fn start(members: usize, flags: &[&str]) -> BoxFuture<'static, TestCluster> {
-        TestCluster::start_with(members, flags, Box::new(|member, _| member))
-    }
-
-    /// Like [`TestCluster::start`], and lets `adapt` change each member before it serves.
-    pub fn start_with(members: usize, flags: &[&str], adapt: Adapt) -> BoxFuture<'static, TestCluster> {
-        TestCluster::launch(None, members, flags, adapt)
+        TestCluster::launch(None, members, flags)
     }
 
     /// Like [`TestCluster::start`], with a journal instead of Raft. Faults of the [`Network`] have no effect then.
     pub fn start_on_journal(database: &Service, members: usize, flags: &[&str]) -> BoxFuture<'static, TestCluster> {
-        TestCluster::launch(Some(database.clone()), members, flags, Box::new(|member, _| member))
+        TestCluster::launch(Some(database.clone()), members, flags)
     }
 
-    fn launch(
-        database: Option<Service>,
-        members: usize,
-        flags: &[&str],
-        adapt: Adapt,
-    ) -> BoxFuture<'static, TestCluster> {
+    fn launch(database: Option<Service>, members: usize, flags: &[&str]) -> BoxFuture<'static, TestCluster> {
         let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let (network, supported_versions, peer_ports, hosts, running) = Default::default();
         let mut cluster = TestCluster {
@@ -109,7 +95,6 @@ impl TestCluster {
             database,
             runs: 0,
             flags,
-            adapt,
             started: Instant::now(),
             peer_ports,
             hosts,
@@ -172,7 +157,6 @@ impl TestCluster {
         if self.database.is_some() {
             timeout(TIMEOUT, instance.member.node.leadership.caught_up()).await.unwrap().unwrap();
         }
-        let instance = instance.map(&self.adapt);
         instance.serve_peers(self.peer_ports.lock().entry(number).or_default().listen());
         self.running.insert(number, Running { server: setup.serve(instance).await, engine });
         Ok(())

@@ -93,7 +93,7 @@ impl Setup {
     /// Starts the member, and lets `adapt` change it before it serves clients.
     pub fn start_with(self, adapt: impl FnOnce(Member) -> Member) -> BoxFuture<'static, TestMember> {
         let instance = Instance::new(self.disks.storage().unwrap(), &self.config, self.environment()).unwrap();
-        self.serve_with_audit_log(instance.map(|member, _| adapt(member)))
+        self.serve_with_audit_log(instance.map(adapt))
     }
 
     fn serve_with_audit_log(self, instance: Instance) -> BoxFuture<'static, TestMember> {

@@ -153,8 +153,7 @@ impl Driver {
             self.broken = None;
         } else if proposed_in < self.replica.term() {
             let id = cluster::new_lineage_id(&self.local.environment);
-            // A relay has the revisions of its source, and copies the lost writes again.
-            let bump_unix_ms = (!self.local.view().is_relay()).then(|| self.local.clock.unix_ms());
+            let bump_unix_ms = Some(self.local.clock.unix_ms());
             if self.propose_own(Op::BeginLineage(BeginLineage { id, bump_unix_ms, is_fork: false, parent: lineage })) {
                 self.broken = Some(Broken { lineage, proposed_in: self.replica.term() });
             }

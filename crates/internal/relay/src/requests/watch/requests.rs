@@ -56,10 +56,6 @@ impl WatchRequests {
                 }
                 // Boxed, because an idle call should need little memory.
                 Box::pin(self.prepare(&message)).await;
-                if self.layer.has_own_users() {
-                    // The stream began before a promotion. The client resumes it with a new token.
-                    return Some(Err(axum::Error::new(tonic::Status::from(EtcdError::LeaderChanged))));
-                }
                 return Some(Ok(message));
             }
             match self.body.frame().await? {
@@ -117,9 +113,6 @@ async fn refusal(layer: &Requests, caller: &Credentials, creates: &[WatchCreateR
         let _ = layer.catch_up(caller, &ranges).await;
     }
     loop {
-        if layer.relay.promotion().is_promoted() {
-            return None;
-        }
         let changes = layer.permissions.changes();
         match layer.permissions.permit(caller, &ranges).await {
             // The stream may have checked its watchers for this change already, without the new one.

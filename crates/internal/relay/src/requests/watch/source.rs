@@ -66,7 +66,7 @@ impl Source for CallerSource {
     }
 
     fn permissions_version(&self) -> u64 {
-        if self.layer.has_own_users() { u64::MAX } else { self.layer.permissions.version() }
+        self.layer.permissions.version()
     }
 
     fn check_permissions(&self, ranges: Vec<KeyInterval>) -> PermissionCheck {
@@ -74,20 +74,12 @@ impl Source for CallerSource {
         let caller = self.caller.clone();
         let checked = self.checked.clone();
         Box::pin(async move {
-            let checking = async {
-                layer.permissions.checked().await;
-                let changes = layer.permissions.changes();
-                if checked.swap(changes, Ordering::SeqCst) == changes {
-                    return Some(Vec::new());
-                }
-                layer.permissions.refused(&caller, &ranges).await
-            };
-            tokio::select! {
-                biased;
-                // Only the source knows the caller's token.
-                () = layer.relay.promotion().promoted() => (!layer.has_own_users()).then(Vec::new),
-                refused = checking => refused,
+            layer.permissions.checked().await;
+            let changes = layer.permissions.changes();
+            if checked.swap(changes, Ordering::SeqCst) == changes {
+                return Some(Vec::new());
             }
+            layer.permissions.refused(&caller, &ranges).await
         })
     }
 }
@@ -158,15 +150,9 @@ fn items(
     progress: Arc<Notify>,
 ) -> impl Stream<Item = FeedItem> + Send {
     stream! {
-        let is_promoted = relay.promotion().is_promoted();
-        let compacted = if is_promoted { relay.floor() } else { relay.source_compacted() };
+        let compacted = relay.source_compacted();
         if request.start_revision < compacted.get() {
             yield FeedItem::Compacted(compacted);
-            return;
-        }
-        if is_promoted {
-            // A new stream has no source, and reads the compacted revision itself.
-            yield FeedItem::Lost;
             return;
         }
         relay.metrics.source_watches.inc();
