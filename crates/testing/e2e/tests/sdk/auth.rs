@@ -72,9 +72,7 @@ async fn watches_survive_lost_tokens(binary: &Path) -> Result<()> {
     writes_arrive(&client, &mut watches).await?;
     for by_restart in [false, true, false, true] {
         if by_restart {
-            // Tokens exist only in memory. Stop gracefully, since etcd 3.5.1 may lose writes when killed (etcd issue
-            // 13766).
-            server.stop().await?;
+            // Tokens exist only in memory.
             server.restart()?;
         } else {
             change_password(&server).await?;

@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use super::{TIMEOUT, free_port, free_url};
+use crate::programs::Release;
 
 /// Log message of a server that is ready.
 pub const READY: &str = "ready to serve client requests";
@@ -221,6 +222,11 @@ impl Server {
         if let Some(Peer { name, listen_url, url, cluster }) = &self.peer {
             command.args(["--name", name, "--initial-cluster", cluster]);
             command.args(["--listen-peer-urls", listen_url, "--initial-advertise-peer-urls", url]);
+        }
+        // etcd 3.5.1 can lose an acknowledged write when it is killed (etcd issues 13766 and 14370), which a relay or a
+        // watch rightly takes for a restore. With this flag, it commits each write to its database before it responds.
+        if Release::available().iter().any(|release| release.number == 35 && release.etcd == self.binary) {
+            command.arg("--backend-batch-limit=1");
         }
         command.args(&self.flags);
         command
