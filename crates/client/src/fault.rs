@@ -25,7 +25,7 @@ pub enum Fault {
     /// The program's name is not a valid header value.
     #[error("the program's name must consist of printable ASCII characters")]
     Name,
-    /// No connection could be opened. Nothing was sent.
+    /// No connection could be opened, or it ended before the request was written. Nothing was sent.
     #[error("cannot reach {endpoint}: {reason}")]
     Unreachable {
         /// Endpoint of the last attempt.

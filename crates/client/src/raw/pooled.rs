@@ -3,7 +3,7 @@ use tonic::transport::Channel;
 
 use crate::Endpoint;
 use crate::fault::Fault;
-use crate::transport::{Connection, Pool, Purpose};
+use crate::transport::{Connection, Pool, Purpose, WriteCount};
 
 /// A gRPC connection to a healthy endpoint, for proxies that forward calls with the credentials of their callers.
 ///
@@ -14,6 +14,8 @@ pub struct PooledChannel {
     pub channel: Channel,
     connection: Connection,
     pool: Pool,
+    /// Writes on the connection before it was handed out.
+    writes: WriteCount,
 }
 
 impl crate::Client {
@@ -23,7 +25,8 @@ impl crate::Client {
         Box::pin(async move {
             let pool = self.core.pool.clone();
             let connection = pool.connection(purpose, None).await;
-            PooledChannel { channel: connection.channel.clone(), connection, pool }
+            let writes = connection.state.writes();
+            PooledChannel { channel: connection.channel.clone(), connection, pool, writes }
         })
     }
 }
@@ -37,6 +40,12 @@ impl PooledChannel {
     /// Returns the server's limit for the concurrent calls on this connection, if it has one. Further calls wait.
     pub fn max_streams(&self) -> Option<u32> {
         self.connection.state.max_streams()
+    }
+
+    /// Returns whether the connection has ended before anything from this channel was sent. A failed call is then safe
+    /// to repeat.
+    pub fn has_ended_unused(&self) -> bool {
+        self.connection.state.has_ended_at(self.writes)
     }
 
     /// Records that the endpoint has answered a call.

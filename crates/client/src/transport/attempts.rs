@@ -20,7 +20,8 @@ use crate::transport::activity::Tracked;
 use crate::transport::hedge::{Hedges, RESPITE};
 use crate::transport::token::Token;
 use crate::transport::{
-    Activity, Answered, Connection, Core, Counter, Limit, Pauses, Plan, Purpose, Retry, require_leader, runtime, spans,
+    Activity, Answered, Connection, Core, Counter, Limit, Pauses, Plan, Purpose, Retry, WriteCount, require_leader,
+    runtime, spans,
 };
 
 /// Minimum delay before a busy server is called again. A silent call waits as long before it asks again to hedge.
@@ -50,6 +51,8 @@ struct Sent {
     at: Instant,
     /// Number of its token.
     token: u64,
+    /// Writes on the connection before this attempt.
+    writes: WriteCount,
 }
 
 /// State of a call across its attempts.
@@ -184,7 +187,8 @@ impl<'a> Call<'a> {
     }
 
     fn send(&mut self, send: &SendAttempt<'_>, token: &Token, connection: Connection) {
-        let sent = Sent { connection, at: Instant::now(), token: token.number };
+        let writes = connection.state.writes();
+        let sent = Sent { connection, at: Instant::now(), token: token.number, writes };
         let mut head = Request::new(());
         token.sign(&mut head);
         if !self.open.is_empty() {
@@ -208,7 +212,7 @@ impl<'a> Call<'a> {
     /// Returns the answer of an attempt, unless it has failed or comes from another cluster.
     fn accept(&self, sent: &Sent, outcome: Outcome) -> Result<Answered<AnyAnswer>, Fault> {
         let connection = sent.connection.clone();
-        let (header, answer) = outcome.map_err(|status| connection.state.fault(&status))?;
+        let (header, answer) = outcome.map_err(|status| connection.state.fault_since(sent.writes, &status))?;
         // Identified first, or an endpoint of another cluster would count as recovered.
         if !self.core.pinned {
             self.core.pool.identify(&connection, header)?;

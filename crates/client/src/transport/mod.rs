@@ -56,7 +56,7 @@ pub use connection::Tls;
 pub(crate) use connection::TlsConnector;
 #[cfg(feature = "raw")]
 pub use connection::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
-pub(crate) use connection::{Connection, Dial, DialOptions, KeepAlive, user_agent};
+pub(crate) use connection::{Connection, Dial, DialOptions, KeepAlive, WriteCount, user_agent};
 #[cfg(feature = "raw")]
 pub(crate) use connection::{DialHistory, Dialed};
 pub use credentials::Secret;

@@ -72,6 +72,8 @@ async fn try_lock_does_not_take_the_lock_later() {
     let server = TestServer::start().await;
     let (client, lease) = leased(&server).await;
     let holder = soon(server.other_network().client().lock("/l")).await.unwrap();
+    // Opens the connection for calls, so that the first request is sent at once.
+    client.get("k").await.unwrap();
     server.network.drop_requests(true);
     let trying = tokio::spawn(client.lock("/l").lease(&lease).try_lock());
     // Enough time for the first request, but not for all.

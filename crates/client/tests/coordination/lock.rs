@@ -143,7 +143,7 @@ async fn a_guard_dropped_during_an_outage_releases_the_lock_later() {
     let guard = soon(client.lock("/l").lease(&lease)).await.unwrap();
     server.network.refuse_connections(true);
     server.network.cut();
-    failed(guard.unlock().await, ErrorKind::Ambiguous);
+    failed(guard.unlock().await, ErrorKind::Unavailable);
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(keys(&server, "/l/").await.len(), 1);
     // Meanwhile, the lock is not free for the same lease either.

@@ -1,6 +1,7 @@
 //! Tests of endpoints, credentials, pings and TLS.
 
 mod causes;
+mod closed;
 mod clusters;
 mod credentials;
 mod endpoints;

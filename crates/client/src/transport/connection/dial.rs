@@ -15,6 +15,7 @@ use crate::fault::Fault;
 use crate::reason::Reason;
 use crate::transport::connection::io::{Io, MonitoredIo};
 use crate::transport::connection::preface::Unusable;
+use crate::transport::connection::socket::Socket;
 #[cfg(feature = "tls")]
 use crate::transport::connection::tls::Connector;
 use crate::transport::connection::{ChannelState, DialHistory, resolver};
@@ -39,7 +40,8 @@ impl Dial {
             let found = look_up(endpoint.authority().to_owned());
             Box::pin(async move {
                 let addresses = Vec::from_iter(found.await?);
-                Ok(Box::new(resolver::connect(addresses, number, timeout).await?) as Box<dyn Io>)
+                let stream = resolver::connect(addresses, number, timeout).await?;
+                Ok(Box::new(Socket(stream)) as Box<dyn Io>)
             })
         }))
     }

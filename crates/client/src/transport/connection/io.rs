@@ -1,5 +1,5 @@
-//! The byte stream below HTTP/2, and what it reveals about the server: whether it speaks HTTP/2, wants fewer pings, or
-//! refuses the client's certificate.
+//! The byte stream below HTTP/2, and what it reveals about the server: whether it speaks HTTP/2, wants fewer pings,
+//! refuses the client's certificate, or has closed the connection before a request was sent.
 
 use std::io;
 use std::pin::Pin;
@@ -46,6 +46,7 @@ pub(crate) struct ChannelState {
     /// HTTP/2 library reports only a closed connection.
     pub(super) refusal: Mutex<Option<Reason>>,
     status: watch::Sender<IoStatus>,
+    output: Mutex<Output>,
     /// When the host last sent anything, including the end of the stream.
     pub(super) received: Activity,
     /// When it last sent part of an answer. Pings and window updates may come from a proxy.
@@ -63,15 +64,48 @@ struct IoStatus {
     max_streams: Option<u32>,
 }
 
+/// What the streams of a channel have written, and may still write.
+#[derive(Default)]
+struct Output {
+    /// Number of streams that haven't ended, including those that aren't open yet.
+    streams: usize,
+    writes: WriteCount,
+}
+
+/// Number of attempts to write to the streams of a channel.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct WriteCount(u64);
+
 impl ChannelState {
     pub(super) fn new(options: DialOptions, endpoint: Endpoint, history: Arc<DialHistory>) -> ChannelState {
-        let (refusal, status, received, progress) = Default::default();
-        ChannelState { options, endpoint, history, refusal, status, received, progress }
+        let (refusal, status, output, received, progress) = Default::default();
+        ChannelState { options, endpoint, history, refusal, status, output, received, progress }
     }
 
     /// Classifies the status of a call on the channel.
     pub(crate) fn fault(&self, status: &Status) -> Fault {
         self.explain(Fault::from_status(status, self.endpoint.as_str()))
+    }
+
+    /// Like [`fault`](Self::fault), for a call that began at `writes`. Recognizes a request that was never sent.
+    pub(crate) fn fault_since(&self, writes: WriteCount, status: &Status) -> Fault {
+        match self.fault(status) {
+            Fault::Connection { endpoint, reason } if self.has_ended_at(writes) => {
+                Fault::Unreachable { endpoint, reason }
+            }
+            fault => fault,
+        }
+    }
+
+    pub(crate) fn writes(&self) -> WriteCount {
+        self.output.lock().writes
+    }
+
+    /// Returns whether the connection has ended without another write. While a stream is left, the HTTP/2 library could
+    /// still flush a request from its buffer.
+    pub(crate) fn has_ended_at(&self, writes: WriteCount) -> bool {
+        let output = self.output.lock();
+        output.streams == 0 && output.writes == writes
     }
 
     /// Replaces a broken connection by the refusal that caused it.
@@ -120,12 +154,15 @@ pub(super) struct MonitoredIo {
     frames: FrameScanner,
     /// `None` once the server has sent its first HTTP/2 frame.
     preface: Option<ServerPreface>,
+    has_ended: bool,
     state: Arc<ChannelState>,
 }
 
 impl MonitoredIo {
     pub(super) fn new(io: Box<dyn Io>, state: Arc<ChannelState>) -> MonitoredIo {
-        MonitoredIo { io, frames: FrameScanner::default(), preface: Some(ServerPreface::default()), state }
+        state.output.lock().streams += 1;
+        let preface = Some(ServerPreface::default());
+        MonitoredIo { io, frames: FrameScanner::default(), preface, has_ended: false, state }
     }
 
     /// Reads from the stream, and records a refusal of the client's certificate.
@@ -139,6 +176,15 @@ impl MonitoredIo {
             *self.state.refusal.lock() = Some(reason);
         }
         Poll::Ready(read)
+    }
+
+    /// Counts a write, or refuses it if the stream has ended. [`ChannelState::has_ended_at`] relies on both.
+    fn before_write(&self) -> io::Result<()> {
+        if self.has_ended {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        self.state.output.lock().writes.0 += 1;
+        Ok(())
     }
 
     /// Reads pending data after a failed write, since an unread alert may contain the reason.
@@ -174,10 +220,13 @@ impl MonitoredIo {
             options.observer.emit(|| ClientEvent::Reconnected { endpoint: endpoint.clone() });
         }
     }
-}
 
-impl Drop for MonitoredIo {
-    fn drop(&mut self) {
+    /// Records the end of the stream, once.
+    fn end(&mut self) {
+        if std::mem::replace(&mut self.has_ended, true) {
+            return;
+        }
+        self.state.output.lock().streams -= 1;
         self.state.status.send_modify(|status| {
             let failure = match self.preface {
                 None => {
@@ -189,6 +238,12 @@ impl Drop for MonitoredIo {
             // An earlier reason is more specific.
             status.failure.get_or_insert(failure);
         });
+    }
+}
+
+impl Drop for MonitoredIo {
+    fn drop(&mut self) {
+        self.end();
     }
 }
 
@@ -210,12 +265,17 @@ impl AsyncRead for MonitoredIo {
         {
             pings.slow_down();
         }
+        // Recorded before the HTTP/2 library fails the open calls, which then ask whether they were sent.
+        if read.is_err() || new.is_empty() {
+            this.end();
+        }
         Poll::Ready(read)
     }
 }
 
 impl AsyncWrite for MonitoredIo {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.before_write()?;
         let written = Pin::new(&mut self.io).poll_write(context, bytes);
         self.after_write(context, written)
     }
@@ -225,6 +285,7 @@ impl AsyncWrite for MonitoredIo {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.before_write()?;
         let written = Pin::new(&mut self.io).poll_write_vectored(context, slices);
         self.after_write(context, written)
     }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `dial` | opens a connection: TCP or the program's connector, then TLS, then HTTP/2 |
 //! | `resolver` | resolves a host name, and connects to one of its addresses |
+//! | `socket` | a TCP stream that notices a closed connection before it is written to |
 //! | `tls` | encrypts the byte stream with rustls |
 //! | `io` | the byte stream below HTTP/2, and what it reveals about the server |
 //! | `preface` | recognizes an HTTP/2 server by the first bytes it sends |
@@ -14,6 +15,7 @@ mod io;
 mod keepalive;
 mod preface;
 mod resolver;
+mod socket;
 #[cfg(feature = "tls")]
 mod tls;
 
@@ -32,7 +34,7 @@ use crate::transport::{Unary, grpc};
 #[cfg(feature = "raw")]
 pub use dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 pub(crate) use dial::{Dial, DialOptions, Dialed, user_agent};
-pub(crate) use io::{ChannelState, DialHistory};
+pub(crate) use io::{ChannelState, DialHistory, WriteCount};
 pub(crate) use keepalive::KeepAlive;
 #[cfg(feature = "tls")]
 pub(crate) use tls::Connector as TlsConnector;

@@ -85,6 +85,8 @@ impl Requests {
         };
         let (parts, body) = match sent {
             Ok(response) => response.into_parts(),
+            // As if there had been no connection.
+            Err(_) if connection.has_ended_unused() => return Status::from(EtcdError::NoLeader).into_http(),
             Err(status) => return status.into_http(),
         };
         if let Some(status) = Status::from_header_map(&parts.headers) {

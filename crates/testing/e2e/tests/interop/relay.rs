@@ -149,7 +149,6 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> 
     let backup = source.path("backup");
     ensure!(Command::new("cp").arg("-a").arg(source.data_dir()).arg(&backup).status()?.success());
     source.restart()?;
-    direct.get("db").await?;
     client.get("db").await?;
     let mut watch = client.watch(KeyRange::key("db")).await?;
     let seen = direct.put("db", "WRONG").await?;
@@ -160,7 +159,6 @@ async fn a_restored_source_is_noticed_although_its_last_change_is_the_same() -> 
     source.kill();
     source.set_data_dir(backup);
     source.restart()?;
-    direct.get("db").await?;
     direct.put("db", "right").await?;
     direct.put("deployed", "true").await?;
     relay.signal(Signal::CONT)?;

@@ -48,6 +48,12 @@ impl Fixture {
 
     /// Kills the server and restarts it with the same data.
     pub(crate) async fn kill_and_restart(&mut self) -> Result<()> {
+        self.server.kill();
+        // A write that reached a proxy before it has noticed the kill would have an unknown outcome.
+        for proxy in &self.proxies {
+            proxy.cut();
+            until("the end of the connections", || proxy.connections() == 0).await?;
+        }
         self.server.restart()?;
         self.direct = Direct::connect(&self.server.endpoint()).await?;
         Ok(())
