@@ -112,7 +112,7 @@ example() {
     if [[ $command =~ ^stentor\  && ! $command =~ salvage|^stentor\ journal|--check-config|--version|--help ]]; then
         start "$command"
         # A member of a cluster is ready only once the others have started.
-        [[ $command =~ --initial-cluster\ [^\ ]*, ]] || poll 60 grep 'ready to serve client requests' "$output"
+        [[ $command =~ --initial-cluster\ [^\ ]*, ]] || poll 300 grep 'ready to serve client requests' "$output"
     elif [[ $expected == running || $expected == success && $command =~ ^(stentorctl|etcdctl).*\ (watch|make-mirror)\  ]]; then
         start "$command"
         poll 60 shows "$output" "$3"

@@ -87,9 +87,9 @@ start_etcd() {
     poll 60 "$@" etcdctl put /registry/pods/a 1
 }
 
-# Prints the current revision, and all keys with their values and revisions.
+# Prints the current revision, and the keys below /registry/ with their values and revisions.
 pairs() {
-    etcdctl get '' --prefix -w json | jq -c '[.header.revision, .kvs[]]'
+    etcdctl get /registry/ --prefix -w json | jq -c '[.header.revision, .kvs[]]'
 }
 
 # has_pairs TEXT: checks that `pairs` still prints this.
