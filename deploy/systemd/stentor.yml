@@ -18,7 +18,8 @@ data-dir: /var/lib/stentor/data
 #initial-cluster-state: auto
 
 # Keeps the data in PostgreSQL instead, with a cache in data-dir. Don't set initial-cluster then. Keep the
-# password in a file that only the user stentor can read, in the format of .pgpass.
+# password in a file that only the user stentor can read, in the format of .pgpass. Create a new cluster once:
+#     sudo -u stentor stentor journal create --config-file /etc/stentor/stentor.yml
 #journal: postgres://stentor@db.example.com/stentor?sslmode=verify-full&passfile=/etc/stentor/pgpass
 
 # How much history to keep, and so how far a watcher may fall behind. Unless this is set or a client

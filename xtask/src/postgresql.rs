@@ -41,7 +41,7 @@ pub(crate) fn install() -> Result<PathBuf> {
 /// A local PostgreSQL server with a database for Stentor.
 pub(crate) struct Local {
     programs: PathBuf,
-    /// Contains the data directory and the log.
+    /// Contains the data directory, the log, and Stentor's cache.
     pub(crate) dir: PathBuf,
 }
 

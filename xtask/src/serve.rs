@@ -36,9 +36,13 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let programs = cargo::target_dir()?.join("serve");
     let server = build_server(Progress::new(5, (!programs.exists()).then_some(FIRST_BUILD)))?;
 
-    let mut command = Command::new(server);
+    let mut command = Command::new(&server);
     let data = if let Some(database) = postgresql.map(postgresql::Local::start).transpose()? {
-        command.args(["--journal", &database.url()]);
+        let journal = ["--journal", &database.url()];
+        let cluster = last_flag(&flags, "journal-cluster").map(|name| format!("--journal-cluster={name}"));
+        machine::run(Command::new(&server).args(["journal", "create"]).args(journal).args(cluster))?;
+        // Whoever deletes the database to start afresh deletes its cache too.
+        command.args(journal).arg("--data-dir").arg(database.dir.join("cache"));
         database.dir
     } else {
         let own_data = machine::workspace_root().join("stentor-data");

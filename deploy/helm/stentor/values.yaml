@@ -18,6 +18,9 @@ journal:
   secret: ""
   # Name of the cluster in the database. By default NAMESPACE.NAME, with the name of the Deployment.
   cluster: ""
+  # Creates an empty cluster during the installation, unless it exists. Set this ONLY FOR THE FIRST ONE: Argo CD repeats
+  # the step at every sync, and would put an empty cluster into a database that is being restored.
+  create: false
 
 tls:
   # Clients and members need a certificate. Without TLS, every pod that reaches a member can read and change all data.

@@ -283,6 +283,7 @@ stop 7
 
 step "a database becomes slow, refuses snapshots, and stops"
 start_postgres
+stentor journal create --journal postgres://stentor@127.0.0.1/stentor
 stentor --journal postgres://stentor@127.0.0.1/stentor --data-dir data/m10 --snapshot-count 1 \
     --listen-client-urls http://127.0.0.10:2379 --advertise-client-urls http://127.0.0.10:2379 >m10.log 2>&1 &
 ready 10

@@ -48,7 +48,7 @@ pub trait Database: Send + Sync {
     /// Removes the presence and the mail of a member.
     fn forget(&self, member: u64) -> Call<'_, ()>;
 
-    /// Creates a head with this label at [`Place::default`], unless there is a head or a row.
+    /// Creates a head with this label at [`Place::default`], unless there is a head, a row, a piece or a presence.
     fn create(&self, label: Bytes) -> Call<'_, ()>;
 
     /// Deletes the head, and all rows, presences, mail and pieces.
@@ -250,11 +250,11 @@ pub enum ErrorKind {
     /// The commit is visible, but may not have been replicated.
     #[error("the database hasn't confirmed that a commit is replicated")]
     Unconfirmed,
-    /// There is no trace of the journal.
+    /// The database, its tables or the head of the journal don't exist.
     #[error("the database has no journal of this cluster")]
     Missing,
-    /// There is no usable journal, but a sign that there was one or will be. No empty one may take its place.
-    #[error("the journal is incomplete or gone")]
+    /// Only a part of the tables or of the journal exists, as during a restore.
+    #[error("the journal is incomplete")]
     Incomplete,
     /// The login, a certificate, a permission or the version of the tables is wrong.
     #[error("the database refuses this member")]

@@ -55,7 +55,7 @@ mod wait;
 ///
 /// [`attach`](journal::attach) prepares a cache, and [`Node::start_on_journal`] starts a member on it.
 pub mod journal {
-    pub use crate::replication::journal::{Attached, JournalError, attach, restore};
+    pub use crate::replication::journal::{Attached, JournalError, attach, create, restore};
 }
 
 pub use admission::{ReadAdmission, SMALL_BYTES};

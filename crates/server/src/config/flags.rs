@@ -302,8 +302,8 @@ pub(super) const SECURITY: &[Flag] = &[
 #[rustfmt::skip]
 const OWN: &[Section] = &[
     ("On PostgreSQL", &[
-        flag(Text, "journal", "", "Keep the data in this PostgreSQL database instead of using Raft: a connection string as in libpq, such as postgres://USER@HOST/DATABASE. --data-dir then holds a cache, and is temporary by default"),
-        flag(Text, "journal-cluster", "default", "Name of the cluster in --journal. Members with the same name form a cluster, which the first one creates"),
+        flag(Text, "journal", "", "Keep the data in this PostgreSQL database instead of using Raft: a connection string as in libpq, such as postgres://USER@HOST/DATABASE. --data-dir then holds a cache"),
+        flag(Text, "journal-cluster", "default", "Name of the cluster in --journal. Members with the same name form a cluster, which `stentor journal create` must have created"),
     ]),
     ("Relays, with `stentor relay`", &[
         flag(Text, "source", "", "Endpoints of the cluster to copy, separated by commas. The copy is kept in memory unless --data-dir is set"),

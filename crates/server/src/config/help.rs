@@ -26,18 +26,22 @@ The directories are found as by the server, so its other flags and variables are
 
 /// The help text of `stentor journal`.
 pub(crate) const JOURNAL: &str = "\
-Usage: stentor journal list --journal=URL
+Usage: stentor journal create --journal=URL [--journal-cluster=NAME]
+       stentor journal list --journal=URL
        stentor journal restore --journal=URL [--journal-cluster=NAME] --data-dir=DIR
        stentor journal delete --journal=URL --journal-cluster=NAME --force
 
 Manages the clusters in a PostgreSQL database. The variables of the server and --config-file are
 accepted too, and flags take precedence over them.
 
+  create
+      Create an empty cluster, and the tables if they are missing. Changes nothing if the cluster
+      exists. Don't run it while the database is being restored
   list
       Print the clusters in the database
   restore
       Create a cluster from a directory that `stentorctl snapshot restore` has prepared, or from the
-      cache of a stopped member. The name must be free, so start the members only afterwards
+      cache of a stopped member. The name must be free
   delete
       Delete all data of a cluster whose members have stopped. This can't be undone. Without --force,
       only print what would be deleted
@@ -48,7 +52,7 @@ pub(crate) fn text() -> String {
     let mut out = String::from(
         "Usage: stentor [FLAGS]\n       stentor demo\n       stentor relay --source=URL [FLAGS]\n       \
          stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]\n       \
-         stentor journal list|restore|delete --journal=URL [FLAGS]\n\n\
+         stentor journal create|list|restore|delete --journal=URL [FLAGS]\n\n\
          An etcd-compatible key-value store that puts Watch first. To try it, run `stentor demo`.\n\n\
          Write flags as --name=value, --name value, or with a single dash. If a flag is repeated, the last\n\
          value is used. Each flag has an environment variable STENTOR_NAME, and etcd's flags also ETCD_NAME.\n\

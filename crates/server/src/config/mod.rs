@@ -96,9 +96,11 @@ pub enum Command {
 /// The commands of `stentor journal`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum JournalCommand {
+    /// Create an empty cluster, unless it exists.
+    Create,
     /// Print the clusters.
     List,
-    /// Create a cluster.
+    /// Create a cluster from a snapshot or a cache.
     Restore {
         /// The data directory with a snapshot to restore, or with a cache.
         from: PathBuf,
@@ -421,6 +423,7 @@ fn journal_command(
 ) -> Result<Command, ConfigError> {
     // A variable or a file may name the cluster or the cache of a running member, which is rarely what is meant.
     let command = match verb {
+        Some("create") => JournalCommand::Create,
         Some("list") => JournalCommand::List,
         Some("restore") if by_flag.has("data-dir") => JournalCommand::Restore { from: config.data_dir },
         Some("restore") => {
@@ -430,7 +433,7 @@ fn journal_command(
         Some("delete") => return Err(usage!("`stentor journal delete` needs the flag --journal-cluster")),
         _ => {
             return Err(usage!(
-                "`stentor journal` needs one of the commands list, restore and delete (--help explains them)"
+                "`stentor journal` needs one of the commands create, list, restore and delete (--help explains them)"
             ));
         }
     };

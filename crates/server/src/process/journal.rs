@@ -1,4 +1,4 @@
-//! The commands `stentor journal`, which list, restore and delete the clusters in a database.
+//! The commands `stentor journal`, which create, list, restore and delete the clusters in a database.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use stentor_journal::{Database, DatabaseError, ErrorKind, Exchange};
 use stentor_node::Environment;
-use stentor_node::journal::{JournalError, restore};
+use stentor_node::journal::{self, JournalError};
 use tokio::time::{sleep, timeout};
 
 use super::Outcome;
@@ -28,8 +28,9 @@ pub fn journal(command: &JournalCommand, journal: &JournalConfig) -> Outcome {
     descriptors::raise_limit();
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
         match command {
+            JournalCommand::Create => create(journal).await,
             JournalCommand::List => list(journal).await,
-            JournalCommand::Restore { from } => create(journal, from).await,
+            JournalCommand::Restore { from } => restore(journal, from).await,
             JournalCommand::Delete { is_forced } => delete(journal, *is_forced).await,
         }
     })
@@ -60,7 +61,16 @@ async fn list(journal: &JournalConfig) -> Outcome {
     Ok(text)
 }
 
-async fn create(journal: &JournalConfig, from: &Path) -> Outcome {
+async fn create(journal: &JournalConfig) -> Outcome {
+    let name = &journal.cluster;
+    let address = journal.address();
+    Ok(match journal::create(&*journal.database(), &Environment::system()).await? {
+        true => format!("Created the empty cluster {name} in {address}.\n"),
+        false => format!("The cluster {name} already exists in {address}. Nothing was changed.\n"),
+    })
+}
+
+async fn restore(journal: &JournalConfig, from: &Path) -> Outcome {
     // Reading a snapshot takes long, so a wrong password or name is reported first. An interrupted restore has no rows.
     if clusters(journal).await?.iter().any(|cluster| cluster.name == journal.cluster && cluster.rows > 0) {
         return Err(JournalError::Exists.into());
@@ -70,7 +80,7 @@ async fn create(journal: &JournalConfig, from: &Path) -> Outcome {
     let revision = view.revision().get();
     let keys = view.keys();
     drop(view);
-    restore(&source.store, &*journal.database(), &Environment::system()).await?;
+    journal::restore(&source.store, &*journal.database(), &Environment::system()).await?;
     source.finish()?;
     Ok(format!(
         "Created the cluster {0} from revision {revision}, with {keys} keys. Start its members with --journal-cluster={0}.\n",
@@ -106,7 +116,7 @@ async fn has_running_member(database: &dyn Database) -> Result<bool, DatabaseErr
         let exchange = Exchange { member, turn, max_bytes: 1, lists_members: true, ..Exchange::default() };
         let mut present = match database.exchange(exchange).await {
             // No member can use what is left.
-            Err(error) if error.kind == ErrorKind::Incomplete => Vec::new(),
+            Err(error) if error.kind == ErrorKind::Missing => Vec::new(),
             reply => reply?.present,
         };
         present.retain(|presence| presence.member != member);

@@ -152,9 +152,9 @@ impl ServerBuilder {
     /// Keeps the data in a PostgreSQL database instead of using Raft (`--journal`). All servers with the same database
     /// form a cluster; the flag `--journal-cluster` tells several apart. Needs the feature `postgres`.
     ///
-    /// The server holds only a cache: in [`data_dir`](Self::data_dir), [`in_memory`](Self::in_memory), or else in a
-    /// temporary directory. Variables such as `PGPASSWORD` are not read. [`start`](Self::start) waits for as long as the
-    /// database can't be used, and logs the reason.
+    /// The server holds only a cache, in [`data_dir`](Self::data_dir) or [`in_memory`](Self::in_memory). Variables such as
+    /// `PGPASSWORD` are not read. [`start`](Self::start) logs the reason and waits while the database can't be used, or
+    /// until the cluster is [created](Self::create_journal).
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), stentor_server::Error> {
@@ -220,6 +220,25 @@ impl ServerBuilder {
         let server = self.spawn()?;
         server.ready().await?;
         Ok(server)
+    }
+
+    /// Creates an empty cluster in the database of [`journal`](Self::journal), like `stentor journal create`, and starts
+    /// no server. Returns false, and changes nothing, if the cluster exists. Needs a tokio runtime.
+    ///
+    /// Call this when your program is set up, **not at each start**. An instance that started while the database is being
+    /// restored would put an empty cluster in the place of the real one.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid, if the database can't be used, or if it has only parts of the cluster.
+    ///
+    /// # Cancel safety
+    /// The cluster may have been created or not. It is safe to call this again.
+    pub async fn create_journal(self) -> Result<bool, Error> {
+        let (config, _) = self.finish()?;
+        let missing = || Failure::Config(ConfigError::Usage("there is no database: call `journal`".to_owned()));
+        let database = config.journal.ok_or_else(missing)?.database();
+        let created = stentor_node::journal::create(&*database, &Environment::system()).await;
+        Ok(created.map_err(Failure::Journal)?)
     }
 
     /// Checks the settings, and starts the server in the background. This needs no runtime. Errors of the start itself,

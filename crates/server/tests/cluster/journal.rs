@@ -41,7 +41,7 @@ use crate::watch::client::{Watching, everything, from, with_notes};
 const MEMBERS: [usize; 3] = [1, 2, 3];
 
 async fn start(flags: &[&str]) -> (TestCluster, Service) {
-    let database = Service::new();
+    let database = Service::with_journal();
     (TestCluster::start_on_journal(&database, 3, flags).await, database)
 }
 
@@ -276,7 +276,7 @@ async fn a_loss_stops_all_members_until_it_is_accepted() {
 
 #[tokio::test(start_paused = true)]
 async fn a_loss_is_found_after_its_rows_were_trimmed() {
-    let database = Service::new();
+    let database = Service::with_journal();
     let disks = Disks::new();
     let mut cluster = TestCluster::start_on_journal(&database, 1, &["--snapshot-count=10"]).await;
     let mut config = Config::from_flags(&[]).unwrap();
@@ -311,10 +311,12 @@ async fn members_leave_an_emptied_database_alone_until_it_is_restored() {
     let revision = cluster.put(1, "k", "v").await.unwrap();
     let dump = database.backup();
     database.restore(Tables::default());
-    let mut config = Config::from_flags(&["--force-new-cluster"]).unwrap();
-    config.use_database(database.connect());
-    let environment = Setup::new(&[]).with_seed(101).environment();
-    assert!(timeout(TIMEOUT, Instance::start(&Disks::new(), &config, environment, None, &|it| it)).await.is_err());
+    for flags in [&[][..], &["--force-new-cluster"]] {
+        let mut config = Config::from_flags(flags).unwrap();
+        config.use_database(database.connect());
+        let environment = Setup::new(&[]).with_seed(101).environment();
+        assert!(timeout(TIMEOUT, Instance::start(&Disks::new(), &config, environment, None, &|it| it)).await.is_err());
+    }
     assert!(database.with_tables(|tables| tables.head.is_none() && tables.present.is_empty()));
     assert!(cluster.http(2, "/readyz").await.contains("has no journal"));
 
@@ -429,7 +431,7 @@ async fn our_client_leaves_a_member_without_a_database_within_seconds_and_resume
 
 #[tokio::test(start_paused = true)]
 async fn a_start_waits_for_the_database_unless_that_refuses_it() {
-    let database = Service::new();
+    let database = Service::with_journal();
     let disks = Disks::new();
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());

@@ -10,7 +10,7 @@ use super::systemd::{spawn_as_service, wait_for};
 use super::{http_get, kv, output, refusal, start, stop, unstarted};
 use crate::harness::{get, put, revision};
 
-const WAITING: &str = "waiting for the journal to be restored";
+const WAITING: &str = "waiting for the journal";
 
 fn postgres() -> Option<Postgres> {
     Some(Postgres::start(&programs::postgresql_or_skip()?, &[]).unwrap())
@@ -110,11 +110,13 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
 async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
     let url = postgres.url();
+    journal(&url, &["create"]).unwrap();
     let mut server = member(&url, tmp.path(), &[]);
     server.restart().unwrap();
     let before = replace(&server, None, "v").await;
-    let other = stentor_server::Server::builder().journal(&url).in_memory().flags(["--journal-cluster=other"]);
-    let other = other.start().await.unwrap();
+    let other = || stentor_server::Server::builder().journal(&url).in_memory().flags(["--journal-cluster=other"]);
+    assert!(other().create_journal().await.unwrap());
+    let other = other().start().await.unwrap();
     assert!(other.client().get("k").await.unwrap().is_none());
 
     let delete = |flags: &[&str]| journal(&url, &[&["delete", "--journal-cluster=other"], flags].concat());
@@ -125,8 +127,9 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     let listed = journal(&url, &["list"]).unwrap();
     assert!(listed.contains("default") && !listed.contains("other"), "{listed}");
 
-    postgres.sql("DELETE FROM stentor_heads; DELETE FROM stentor_rows").unwrap();
+    postgres.sql("DELETE FROM stentor_heads").unwrap();
     server.wait_for_log(WAITING).unwrap();
+    assert!(journal(&url, &["create"]).unwrap_err().contains("only parts"));
     stop(&mut server).await;
     let cache = caches(tmp.path()).remove(0).to_str().unwrap().to_owned();
     assert!(server.log().contains(&cache), "{}", server.log());
@@ -139,8 +142,26 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
 }
 
 #[tokio::test]
+async fn a_member_waits_until_one_of_several_commands_has_created_its_cluster() {
+    let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let url = postgres.url();
+    let mut server = member(&url, tmp.path(), &[]);
+    server.spawn().unwrap();
+    server.wait_for_log("stentor journal create").unwrap();
+
+    let create = || journal(&url, &["create"]).unwrap();
+    let outputs = std::thread::scope(|scope| [create; 3].map(|it| scope.spawn(it)).map(|it| it.join().unwrap()));
+    assert_eq!(outputs.iter().filter(|output| output.contains("Created")).count(), 1, "{outputs:?}");
+    server.wait_for_log(READY).unwrap();
+    replace(&server, None, "kept").await;
+    assert!(create().contains("already exists"));
+    replace(&server, Some("kept"), "next").await;
+}
+
+#[tokio::test]
 async fn members_wait_for_a_dump_to_be_restored() {
     let (Some(mut postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    journal(&postgres.url(), &["create"]).unwrap();
     let mut old = member(&postgres.url(), tmp.path(), &[]);
     old.restart().unwrap();
     let before = replace(&old, None, "dumped").await;
@@ -148,12 +169,15 @@ async fn members_wait_for_a_dump_to_be_restored() {
     postgres.primary().run("pg_dump", &["--format=custom", "--file=dump"]).unwrap();
     postgres.sql("DROP OWNED BY stentor").unwrap();
 
-    // The first one finds the cache that was left behind, and the second one finds the first.
+    // The member without a cache comes first, and nothing tells it that the cluster has existed.
+    let elsewhere = tempfile::tempdir().unwrap();
+    let mut new = member(&postgres.url(), elsewhere.path(), &[]);
+    new.spawn().unwrap();
+    new.wait_for_log(WAITING).unwrap();
+    assert!(http_get(new.port, "/readyz").contains("has not read its journal"));
     old.spawn().unwrap();
     old.wait_for_log(WAITING).unwrap();
-    let mut new = member(&postgres.url(), tmp.path(), &[]);
-    new.spawn().unwrap();
-    new.wait_for_log("another member has its data").unwrap();
+    assert!(!old.log().contains("journal create"), "{}", old.log());
 
     postgres.primary().run("pg_restore", &["dump"]).unwrap();
     old.wait_for_log(READY).unwrap();
@@ -164,6 +188,7 @@ async fn members_wait_for_a_dump_to_be_restored() {
 #[tokio::test]
 async fn the_cache_of_a_killed_member_shows_a_loss_and_has_the_lost_write() {
     let (Some(mut postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    journal(&postgres.url(), &["create"]).unwrap();
     let mut server = member(&postgres.url(), tmp.path(), &[]);
     server.restart().unwrap();
     postgres.primary().run("pg_dump", &["--format=custom", "--file=dump"]).unwrap();

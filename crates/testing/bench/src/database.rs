@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use stentor_harness::process::{Postgres, Server};
+use stentor_harness::process::{Postgres, Server, create_journal};
 
 use crate::account;
 use crate::target::QUOTA;
@@ -37,6 +37,7 @@ impl Database {
             self.postgres.sql(&format!("CREATE SCHEMA IF NOT EXISTS c{cluster} AUTHORIZATION stentor"))?;
             return Server::start_kine(&self.binary, &format!("{url}&search_path=c{cluster}"), &KINE_FLAGS);
         }
+        create_journal(&self.binary, &url, &format!("c{cluster}"))?;
         let flags = [QUOTA, &format!("--journal-cluster=c{cluster}")];
         Server::start_with(&self.binary, &flags, |server| server.use_journal(&url))
     }

@@ -66,7 +66,7 @@ const MISHAPS: [Mishap; 5] = [Mishap::Refused, Mishap::RequestLost, Mishap::Brok
 
 impl Database {
     pub(crate) fn new(hosts: usize, lie: Option<Lie>, random: &mut Random) -> Database {
-        let service = Service::new();
+        let service = Service::with_journal();
         service.set_lie(lie);
         let latency_ms = random.pick(&LATENCIES_MS).copied().unwrap_or_default();
         Database { service, latency_ms, links: vec![Link::default(); hosts], is_calm: false, lost_label: None }
@@ -149,7 +149,7 @@ pub(crate) struct DatabaseFaults {
 
 impl DatabaseFaults {
     pub(crate) fn new(mut random: Random) -> DatabaseFaults {
-        // The first fault may hit members that are creating the journal.
+        // The first fault may hit members that are starting.
         let next_at = random.millis(0, 3_000);
         let interval_factor = random.between(1, 3) as u32;
         DatabaseFaults {

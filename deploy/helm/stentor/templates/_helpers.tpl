@@ -69,8 +69,8 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
-{{/* The parts of the container that members and relays share. Takes (list $ VALUES). */}}
-{{- define "stentor.container" -}}
+{{/* The parts that all containers with the server's image share. Takes (list $ VALUES). */}}
+{{- define "stentor.program" -}}
 {{- $ := first . -}}
 {{- $image := $.Values.image -}}
 {{- $repository := required "set image.repository: no image is published yet, so build one and push it to your registry" $image.repository -}}
@@ -83,6 +83,11 @@ securityContext:
   capabilities: {drop: [ALL]}
 resources: {{- toYaml (last .).resources | nindent 2 }}
 terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* The parts of the container that members and relays share. Takes (list $ VALUES). */}}
+{{- define "stentor.container" -}}
+{{ include "stentor.program" . }}
 {{- /* Opening a large store takes long. /livez succeeds while a member waits for others, where a restart wouldn't help. */}}
 startupProbe:
   httpGet: {path: /livez, port: metrics}

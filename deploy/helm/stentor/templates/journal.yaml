@@ -82,4 +82,33 @@ spec:
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- $selector | nindent 6 }}
+{{- if .Values.journal.create }}
+---
+# A hook, since an init container would run again with every new pod.
+apiVersion: v1
+kind: Pod
+metadata:
+  {{- include "stentor.metadata" (list . "create-journal" "-create-journal") | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-install
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  {{- include "stentor.pod" (list . .Values) | nindent 2 }}
+  restartPolicy: Never
+  containers:
+    - {{ include "stentor.program" (list . .Values) | indent 6 | trim }}
+      args:
+        - journal
+        - create
+        - {{ printf "--journal-cluster=%s" (include "stentor.journalCluster" .) | quote }}
+        {{- with include "stentor.flags" (pick .Values.flags "unsafe-no-fsync") }}{{ trim . | nindent 8 }}{{ end }}
+      env:
+        - name: STENTOR_JOURNAL
+          valueFrom: {secretKeyRef: {name: {{ quote .Values.journal.secret }}, key: url}}
+      volumeMounts:
+        - {name: journal, mountPath: /etc/stentor/journal, readOnly: true}
+  volumes:
+    - name: journal
+      secret: {secretName: {{ quote .Values.journal.secret }}, defaultMode: 0440}
+{{- end }}
 {{- end }}

@@ -145,6 +145,10 @@ class Pod(threading.Thread):
         self.report(False)
         self.started = time.monotonic()
         with open(f"{self.meta['namespace']}.{self.meta['name']}.log", "ab") as log:
+            if self.spec["restartPolicy"] == "Never":
+                process = subprocess.Popen(command, stdout=log, stderr=log)
+                api(f"{self.path}/status", "PATCH", {"status": {"phase": "Failed" if process.wait() else "Succeeded"}})
+                self.deleted.wait()
             while not process or not self.deleted.wait(0.5):
                 if not process or process.poll() is not None:
                     process = subprocess.Popen(command, stdout=log, stderr=log)

@@ -208,7 +208,7 @@ impl Connector {
         }
         self.check_fsync(get(&server, "has_fsync")?)?;
         if !settings.accepts_search_path(get(&server, "search_path")?) {
-            // The member would create an empty cluster in another schema.
+            // Another schema may have another cluster of the same name.
             let advice = "a pooler has dropped `search_path`: set it with `ALTER ROLE` instead";
             return Err(DatabaseError::new(ErrorKind::Refused, advice));
         }

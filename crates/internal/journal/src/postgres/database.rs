@@ -30,8 +30,6 @@ const TRIM_PIECES: i64 = 32;
 /// connection, and the next connection ends its session. Calls need a tokio runtime.
 pub struct Postgres {
     connector: Arc<Connector>,
-    /// Hash of the cluster's name, and the key of its advisory lock.
-    key: u64,
     sessions: Sessions,
     /// Lock order: this, then `others`.
     exchanges: Mutex<Slot>,
@@ -60,13 +58,7 @@ impl Postgres {
         let key = hash.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
         let hints = Hints { channel: format!("stentor_{key:016x}"), ..Hints::default() };
         let connector = Arc::new(Connector::new(settings, cluster, hints));
-        Postgres {
-            connector,
-            key,
-            sessions: Sessions::default(),
-            exchanges: Mutex::default(),
-            others: Mutex::default(),
-        }
+        Postgres { connector, sessions: Sessions::default(), exchanges: Mutex::default(), others: Mutex::default() }
     }
 
     /// Sets whether to use a server whose setting `fsync` is off. By default, that fails with [`ErrorKind::NotDurable`].
@@ -151,23 +143,6 @@ impl Postgres {
         call.finish(created)
     }
 
-    /// Fails if there is a sign that the journal has existed, after an exchange has missed it.
-    async fn check_absence(&self, connection: &mut Connection, exchange: &Exchange) -> Result<(), DatabaseError> {
-        if exchange.after > 0 && connection.is_direct() {
-            connection.query(statements::AWAIT, &[id(self.key)]).await?;
-        }
-        let sign = if connection.has_tables
-            && get(&connection.query_one(statements::HAS_REMAINS, &[self.cluster()]).await?, "has_remains")?
-        {
-            "the tables have parts of it, but not its head"
-        } else if get(&connection.query_one(statements::IS_AWAITED, &[id(self.key)]).await?, "is_awaited")? {
-            "another member has its data, and waits for it"
-        } else {
-            return Ok(());
-        };
-        Err(DatabaseError::new(ErrorKind::Incomplete, sign))
-    }
-
     /// Runs a statement that counts its changes, and returns whether there were any. `values` follow the cluster.
     async fn change(&self, sql: &'static str, values: &[Value<'_>]) -> Result<bool, DatabaseError> {
         let values = [&[self.cluster()], values].concat();
@@ -250,10 +225,7 @@ impl Database for Postgres {
             let mut slot = self.first_slot().await;
             self.connector.hints.member.store(exchange.member.cast_signed(), Ordering::Relaxed);
             let mut call = slot.take(&self.connector, Purpose::Exchanges).await?;
-            let mut reply = self.exchange_on(&mut call.connection, &exchange).await;
-            if reply.as_ref().is_err_and(|error| error.kind == ErrorKind::Missing) {
-                reply = self.check_absence(&mut call.connection, &exchange).await.and(reply);
-            }
+            let reply = self.exchange_on(&mut call.connection, &exchange).await;
             call.finish(reply)
         })
     }

@@ -7,8 +7,8 @@ use crate::{DatabaseError, ErrorKind};
 /// Version of the tables, as in `stentor_version`.
 const VERSION: i32 = 2;
 
-/// The tables of version 1. Only primary keys are indexed, and they never change, so updates add nothing to an
-/// index.
+/// The tables. No indexed column ever changes, so updates add nothing to an index. Mail is worthless after seconds, so
+/// it bypasses the WAL.
 const TABLES: &str = r#"
     SET LOCAL lock_timeout = '5s';
     CREATE TABLE stentor_version (version integer PRIMARY KEY);
@@ -46,16 +46,10 @@ const TABLES: &str = r#"
         data bytea NOT NULL,
         PRIMARY KEY (cluster, snapshot, number)
     );
-    INSERT INTO stentor_version VALUES (1);
-"#;
-
-/// Upgrades to version 2. Mail is worthless after seconds, so it bypasses the WAL.
-const MAIL: &str = r#"
-    SET LOCAL lock_timeout = '5s';
     CREATE UNLOGGED TABLE stentor_mail (cluster text COLLATE "C" NOT NULL, member bigint NOT NULL, data bytea NOT NULL)
         WITH (vacuum_truncate = false, toast.vacuum_truncate = false);
     CREATE INDEX ON stentor_mail (cluster, member);
-    UPDATE stentor_version SET version = 2;
+    INSERT INTO stentor_version VALUES (2);
 "#;
 
 /// Settings of the storage:
@@ -85,7 +79,7 @@ const CATALOG: &str = "
 
 /// Creates all tables in one transaction.
 pub(crate) async fn create(connection: &Connection) -> Result<(), DatabaseError> {
-    unless_duplicate(connection.run_script(&[TABLES, TUNING, MAIL].concat()).await)
+    unless_duplicate(connection.run_script(&[TABLES, TUNING].concat()).await)
 }
 
 /// Creates a database, through a connection to another one.
@@ -93,7 +87,7 @@ pub(crate) async fn create_database(connection: &Connection, name: &str) -> Resu
     unless_duplicate(connection.run_script(&format!(r#"CREATE DATABASE "{}""#, name.replace('"', r#""""#))).await)
 }
 
-/// Accepts that another member has created the same at the same time.
+/// Accepts that another command has created the same at the same time.
 fn unless_duplicate(created: Result<(), DatabaseError>) -> Result<(), DatabaseError> {
     match created {
         Err(error) if matches!(error::sqlstate(&error), Some("23505" | "42P04" | "42P07" | "42710")) => Ok(()),
@@ -101,7 +95,7 @@ fn unless_duplicate(created: Result<(), DatabaseError>) -> Result<(), DatabaseEr
     }
 }
 
-/// Fails unless the tables are complete, survive a crash, and have our version or can be upgraded to it.
+/// Fails unless the tables are complete, survive a crash, and have our version.
 pub(crate) async fn check(connection: &mut Connection) -> Result<(), DatabaseError> {
     let incomplete = |what| Err(DatabaseError::new(ErrorKind::Incomplete, format!("{what}, as during a restore")));
     let catalog = connection.query_one(CATALOG, &[]).await?;
@@ -117,7 +111,6 @@ pub(crate) async fn check(connection: &mut Connection) -> Result<(), DatabaseErr
     }
     match get(&connection.query_one("SELECT max(version) FROM stentor_version", &[]).await?, "max")? {
         None => incomplete("stentor_version is empty"),
-        Some(1) => unless_duplicate(connection.run_script(MAIL).await),
         Some(VERSION) => Ok(()),
         Some(version) => {
             let advice = format!("its tables have version {version}, and this release of Stentor needs {VERSION}");

@@ -120,17 +120,6 @@ pub(crate) const READ_ROWS: &str = concat!(
     ORDER BY position"
 );
 
-pub(crate) const HAS_REMAINS: &str = "
-    SELECT EXISTS (SELECT FROM stentor_rows WHERE cluster = $1) OR EXISTS (SELECT FROM stentor_pieces WHERE cluster = $1)
-        OR EXISTS (SELECT FROM stentor_members WHERE cluster = $1) AS has_remains";
-
-/// Parameter, without the cluster: its key. Tells new members that the journal has existed, for as long as the session
-/// lasts. Anything that was written instead would be in the way of a restore.
-pub(crate) const AWAIT: &str = "SELECT pg_try_advisory_lock_shared($1)";
-
-/// Parameter as for [`AWAIT`].
-pub(crate) const IS_AWAITED: &str = "SELECT NOT pg_try_advisory_xact_lock($1) AS is_awaited";
-
 /// Parameters: member, receivers, their mail, channel. The commit waits neither for the disk nor for the standby.
 pub(crate) const SWAP_MAIL: &str = "
     WITH settings AS (
@@ -160,7 +149,10 @@ pub(crate) const FORGET: &str = changing!(
 pub(crate) const CREATE: &str = changing!(
     "changed AS (
         INSERT INTO stentor_heads (cluster, label) SELECT $1, $2 FROM settings
-        WHERE NOT EXISTS (SELECT FROM stentor_rows WHERE cluster = $1) ON CONFLICT DO NOTHING RETURNING 1
+        WHERE NOT EXISTS (SELECT FROM stentor_rows WHERE cluster = $1)
+            AND NOT EXISTS (SELECT FROM stentor_pieces WHERE cluster = $1)
+            AND NOT EXISTS (SELECT FROM stentor_members WHERE cluster = $1)
+        ON CONFLICT DO NOTHING RETURNING 1
     )"
 );
 

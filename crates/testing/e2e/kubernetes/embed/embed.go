@@ -81,6 +81,12 @@ type Server struct {
 
 // StartEtcd starts a server and waits until it is ready.
 func StartEtcd(c *Config) (*Etcd, error) {
+	if os.Getenv("STENTOR_TEST_JOURNAL") != "" {
+		create := exec.Command(os.Getenv("STENTOR_TEST_SERVER"), append([]string{"journal", "create"}, c.flags()...)...)
+		if output, err := create.CombinedOutput(); err != nil {
+			return nil, fmt.Errorf("cannot create the journal: %v: %s", err, output)
+		}
+	}
 	running, kill := context.WithCancel(context.Background())
 	etcd := &Etcd{&Server{kill, []string{c.ListenClientUrls[0].String()}}, make(chan error, 1)}
 	process := exec.CommandContext(running, os.Getenv("STENTOR_TEST_SERVER"), c.flags()...)

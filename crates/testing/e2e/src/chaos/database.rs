@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use stentor_checks::history::ClientRequest;
 use stentor_harness::network::{Mode, Proxy};
-use stentor_harness::process::Postgres;
+use stentor_harness::process::{Postgres, create_journal};
 use tokio::time::{Instant, sleep};
 
 use super::load::Shared;
@@ -69,8 +69,9 @@ pub(super) struct Database {
 }
 
 impl Database {
-    pub(super) fn start(programs: &Path) -> Result<Database> {
+    pub(super) fn start(programs: &Path, server: &Path) -> Result<Database> {
         let postgres = Postgres::start_with_standby(programs, &SETTINGS)?;
+        create_journal(server, &postgres.url(), "default")?;
         let addresses = postgres.addresses();
         let links_of_member = |_| addresses.iter().map(|address| Proxy::start(address)).collect();
         let links = (0..MEMBERS).map(links_of_member).collect::<Result<_>>()?;

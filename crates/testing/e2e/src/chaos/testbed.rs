@@ -81,7 +81,8 @@ impl Testbed {
     /// Creates the cluster with data in `directory`, without starting it.
     pub(super) fn new(options: &Options, setup: &Setup, directory: &Path) -> Result<Testbed> {
         let mut processes = Processes::new(&options.server, MEMBERS, setup.flags)?;
-        let database = options.postgres.as_deref().map(Database::start).transpose()?;
+        let database =
+            options.postgres.as_deref().map(|programs| Database::start(programs, &options.server)).transpose()?;
         if database.is_none() {
             processes = processes.with_network()?;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
-use stentor_harness::process::Server;
+use stentor_harness::process::{Server, create_journal};
 use stentor_harness::programs::Version;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
@@ -64,6 +64,9 @@ impl Side {
     /// # Errors
     /// The server fails to start, or refuses the observer.
     pub(crate) async fn start(binary: &Path, version: Version, flags: &[&str], journal: Option<&str>) -> Result<Side> {
+        if let Some(url) = journal {
+            create_journal(binary, url, "default")?;
+        }
         // Durability is not tested here.
         let server = Server::start_with(binary, &[&["--unsafe-no-fsync"], flags].concat(), |server| {
             if let Some(url) = journal {

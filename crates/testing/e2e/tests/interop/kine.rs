@@ -98,7 +98,7 @@ async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &format!("exec ./{line} 2>&1")]).current_dir(&directory);
         shell.env_clear().envs(programs::search_paths());
-        let mut running = Running::start(shell.env("DATABASE", postgres.url()).env("TMPDIR", directory.path()));
+        let mut running = Running::start(shell.env("DATABASE", postgres.url()));
         if line.contains("--listen") {
             running.find_line(&line, |line| (line.contains(READY) || line.contains(KINE_READY)).then_some(()));
             servers.push(running);

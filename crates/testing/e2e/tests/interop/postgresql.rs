@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::process::{Postgres, Processes, Server};
+use stentor_harness::process::{Postgres, Processes, Server, create_journal};
 use stentor_harness::programs;
 
 use super::tool::Tool;
@@ -18,6 +18,7 @@ async fn refuses_to_continue(server: &mut Server) -> Result<()> {
 async fn members_stop_after_an_asynchronous_failover_that_lost_writes() -> Result<()> {
     let Some(postgresql) = programs::postgresql_or_skip() else { return Ok(()) };
     let mut postgres = Postgres::start_with_standby(&postgresql, &[])?;
+    create_journal(programs::stentor(), &postgres.url(), "default")?;
     let mut cluster = Processes::new(programs::stentor(), 2, &[])?;
     cluster.servers.iter_mut().for_each(|server| server.use_journal(&postgres.url()));
     let mut cluster = cluster.start()?;

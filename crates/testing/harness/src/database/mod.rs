@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_journal::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Reply, Snapshot};
+use stentor_journal::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Label, Reply, Snapshot};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
 
@@ -126,6 +126,14 @@ impl Service {
     /// Creates an empty database.
     pub fn new() -> Service {
         Service(Arc::new(Mutex::new(Servers { server: 1, ..Servers::default() })))
+    }
+
+    /// Creates a database that has an empty journal.
+    pub fn with_journal() -> Service {
+        let service = Service::new();
+        let label = Label { cluster_id: 1, generation: 1, ..Label::default() };
+        service.with_tables(|tables| tables.create(label.to_bytes()));
+        service
     }
 
     /// Returns a connection for one member.

@@ -30,11 +30,7 @@ impl Tables {
     pub fn exchange(&mut self, server: u64, exchange: Exchange) -> Result<Reply, DatabaseError> {
         let Exchange { member, turn, note, append, after, max_rows, max_bytes, lists_members } = exchange;
         let Some(Head { is_lost, .. }) = self.head else {
-            let is_empty = self.rows.is_empty() && self.pieces.is_empty() && self.present.is_empty();
-            return Err(DatabaseError::new(
-                if is_empty { ErrorKind::Missing } else { ErrorKind::Incomplete },
-                "no head",
-            ));
+            return Err(DatabaseError::new(ErrorKind::Missing, "no head"));
         };
         let stored = self.present.get(&member).map(|(turn, _)| *turn);
         if stored.is_some_and(|stored| stored >= turn) {
@@ -66,7 +62,7 @@ impl Tables {
 
     /// Creates the head.
     pub fn create(&mut self, label: Bytes) {
-        if self.rows.is_empty() {
+        if self.rows.is_empty() && self.pieces.is_empty() && self.present.is_empty() {
             self.head.get_or_insert(Head { label, ..Head::default() });
         }
     }

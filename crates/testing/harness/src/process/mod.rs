@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use cluster::Processes;
 pub use postgres::{Postgres, PostgresServer};
 pub use rustix::process::Signal;
-pub use server::{KINE_READY, Peer, READY, Server};
+pub use server::{KINE_READY, Peer, READY, Server, create_journal};
 pub use tool::{Run, Running, ctl_command, to_text};
 
 /// Maximum time for any step of a process on a busy machine.

@@ -77,6 +77,15 @@ impl Peer {
     }
 }
 
+/// Runs `stentor journal create` for a cluster in the database at `url`.
+pub fn create_journal(binary: &Path, url: &str, cluster: &str) -> Result<()> {
+    let mut command = Command::new(binary);
+    command.args(["journal", "create", "--unsafe-no-fsync", "--journal", url, "--journal-cluster", cluster]);
+    let output = command.output().with_context(|| format!("cannot start {}", binary.display()))?;
+    ensure!(output.status.success(), "cannot create the journal: {}", super::to_text(&output.stderr));
+    Ok(())
+}
+
 impl Server {
     /// Creates a server named `default` without starting it.
     pub fn new(binary: &Path, flags: &[&str]) -> Result<Server> {
@@ -179,7 +188,8 @@ impl Server {
         self.data_dir = path;
     }
 
-    /// Makes the server keep its log in the database at `url`, instead of using Raft. Call this before the first start.
+    /// Makes the server keep its log in the database at `url`, instead of using Raft. Call this and
+    /// [`create_journal`] before the first start.
     pub fn use_journal(&mut self, url: &str) {
         let name = self.peer.take().map(|peer| format!("--name={}", peer.name));
         self.flags.splice(..0, name.into_iter().chain([format!("--journal={url}")]));

@@ -58,7 +58,10 @@ impl Twins {
                 same!(self, database => database.reopen(old.clone(), new.clone(), batch.clone()));
             }
             35..43 if tables.head.is_some() => same!(self, database => database.start_snapshot(id)),
-            43..55 => same!(self, database => database.write_piece(draft, number, batch.data.clone())),
+            // A piece without a head keeps the journal from being created until the next deletion.
+            43..55 if tables.head.is_some() || random.random_bool(0.1) => {
+                same!(self, database => database.write_piece(draft, number, batch.data.clone()))
+            }
             55..70 => {
                 same!(self, database => database.read_piece(id, number));
             }

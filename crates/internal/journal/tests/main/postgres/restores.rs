@@ -1,4 +1,4 @@
-//! Tables that are missing, old, or being restored.
+//! Tables that are missing, or are being restored.
 
 use super::*;
 
@@ -41,19 +41,10 @@ async fn rows_without_a_head_are_not_replaced_by_an_empty_journal() -> Result<()
     member.append("a").await?;
     servers.sql("DELETE FROM stentor_heads")?;
     member.database.create(Bytes::new()).await?;
-    assert_fails(member.read().await, ErrorKind::Incomplete, "not its head");
+    assert_fails(member.read().await, ErrorKind::Missing, "stentor_heads has no row");
     assert!(member.database.clusters().await?[0].is_lost);
     member.database.delete().await?;
-    assert_fails(member.read().await, ErrorKind::Missing, "");
-    Ok(())
-}
-
-#[tokio::test]
-async fn tables_of_version_1_are_upgraded() -> Result<()> {
-    let Some(programs) = postgresql_or_skip() else { return Ok(()) };
-    let servers = Servers::start(&programs, &[])?;
-    Member::join(&servers.url(), 1).await?.append("a").await?;
-    servers.sql("DROP TABLE stentor_mail; UPDATE stentor_version SET version = 1")?;
-    assert_eq!(contents(&Member::new(&servers.url(), 2).read().await?), [b"a"]);
+    member.database.create(Bytes::new()).await?;
+    assert!(member.read().await?.rows.is_empty());
     Ok(())
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_journal::{
-    Batch, Database, DatabaseError, ErrorKind, Exchange, Fault, Label, Place, Reply, Summary, verify,
+    Batch, Database, DatabaseError, ErrorKind, Exchange, Fault, Head, Label, Place, Reply, Summary, verify,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
 use stentor_state::Store;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::driver::own_entry;
 use super::error::{Outage, call_time, within};
@@ -22,6 +22,10 @@ use crate::environment::Environment;
 use crate::settings::Settings;
 use crate::start::{Opened, StartError, open_store};
 use crate::storage::Storage;
+
+/// Advice for a member without a cache, which can't tell a new cluster from one whose database is being restored.
+const HOW_TO_CREATE: &str = "Only if this cluster has never existed, create it: run `stentor journal create` with this \
+                             member's --journal and --journal-cluster";
 
 /// A cache that fits its journal. Pass it to [`Node::start_on_journal`](crate::Node::start_on_journal).
 pub struct Attached {
@@ -43,9 +47,8 @@ struct Known {
     place: Place,
 }
 
-/// Opens a cache, and compares it with the journal in `database`. Creates the journal if nothing suggests that there
-/// was one. Empties the cache if the journal was restored, or if its loss was accepted.
-/// Doesn't use [`Storage::log`].
+/// Opens a cache, and compares it with the journal in `database`. Empties the cache if it differs from the journal only
+/// in the members' bookkeeping, or if a loss was accepted. Doesn't use [`Storage::log`].
 ///
 /// Waits as long as the database fails in a way that may pass, or lacks the journal. Cancel safe.
 ///
@@ -138,6 +141,16 @@ fn new_label(environment: &Environment) -> Label {
     }
 }
 
+/// Returns the label of a journal that members can start on.
+fn usable_label(head: &Head) -> Result<Label, JournalError> {
+    let label = Label::from_bytes(&head.label)?;
+    if label.is_restored && head.snapshot.is_none() {
+        let cause = "`stentor journal restore` hasn't finished; repeat it if it was interrupted";
+        return Err(DatabaseError::new(ErrorKind::Incomplete, cause).into());
+    }
+    Ok(label)
+}
+
 /// Reads a journal without being a member. All attempts share one presence, so that failed ones leave no more behind.
 struct Visitor<'a> {
     database: &'a dyn Database,
@@ -182,20 +195,14 @@ impl Examiner<'_> {
     async fn examine(&mut self, known: Option<Known>) -> Result<Option<(Label, Reply)>, JournalError> {
         let Visitor { database, limit, .. } = self.visitor;
         let reply = match self.visitor.look(known.map_or(0, |known| known.place.position)).await {
-            // An operator who accepts a loss expects the rest of the data to be there.
+            // A cache, or an operator who accepts a loss, shows that the cluster isn't new.
             Err(error) if error.kind == ErrorKind::Missing && known.is_none() && !self.is_forced => {
-                within(limit, database.create(new_label(self.environment).to_bytes())).await?;
-                info!("the database had no cluster of this name: created an empty one");
-                return Ok(None);
+                return Err(DatabaseError::new(error.kind, format!("{}. {HOW_TO_CREATE}", error.cause)).into());
             }
             reply => reply?,
         };
         let head = &reply.head;
-        let label = Label::from_bytes(&head.label)?;
-        if label.is_restored && head.snapshot.is_none() {
-            let cause = "`stentor journal restore` hasn't finished; repeat it if it was interrupted";
-            return Err(DatabaseError::new(ErrorKind::Incomplete, cause).into());
-        }
+        let label = usable_label(head)?;
         if self.is_forced && label.reopening == self.reopening {
             warn!("began a new lineage with what the database has: remove --force-new-cluster before the next start");
             self.is_forced = false;
@@ -249,6 +256,25 @@ impl Examiner<'_> {
     }
 }
 
+/// Creates an empty cluster, unless the database has this cluster already. Returns whether it did. Cancel safe.
+///
+/// # Errors
+/// Returns [`JournalError::Remains`] if only parts of the cluster exist, or an error of the database.
+pub async fn create(database: &dyn Database, environment: &Environment) -> Result<bool, JournalError> {
+    let label = new_label(environment);
+    let head = create_head(database, label, environment).await?;
+    Ok(usable_label(&head)? == label)
+}
+
+/// Creates a head unless there is one, and returns the head that the database has then.
+async fn create_head(database: &dyn Database, label: Label, environment: &Environment) -> Result<Head, JournalError> {
+    within(snapshots::CALL_TIME, database.create(label.to_bytes())).await?;
+    match Visitor::new(database, environment, snapshots::CALL_TIME).look(0).await {
+        Err(error) if error.kind == ErrorKind::Missing => Err(JournalError::Remains),
+        reply => Ok(reply?.head),
+    }
+}
+
 /// Creates a cluster whose first state is that of `store`, which isn't changed. It may be a restored store, a cache, or that
 /// of a stopped member with Raft. The cluster gets a new id and lineage, and its revisions are bumped unless the store was
 /// restored without that.
@@ -264,8 +290,7 @@ pub fn restore<'a>(
 ) -> BoxFuture<'a, Result<(), JournalError>> {
     Box::pin(async move {
         let label = Label { is_restored: true, ..new_label(environment) };
-        within(snapshots::CALL_TIME, database.create(label.to_bytes())).await?;
-        let head = Visitor::new(database, environment, snapshots::CALL_TIME).look(0).await?.head;
+        let head = create_head(database, label, environment).await?;
         if !Label::from_bytes(&head.label)?.is_restored || head.snapshot.is_some() {
             return Err(JournalError::Exists);
         }

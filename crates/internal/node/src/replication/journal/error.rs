@@ -43,6 +43,12 @@ pub enum JournalError {
     /// A restore has found a cluster under its name.
     #[error("the database already has a cluster of this name: choose another one, or delete that cluster first")]
     Exists,
+    /// The database has parts of a cluster, but not its head.
+    #[error(
+        "the database has only parts of a cluster of this name, and nothing was created: see `The journal is missing` in \
+         docs/guides/postgresql.md"
+    )]
+    Remains,
     /// The head or a row can't be read.
     #[error(
         "{0}. Use the newest version of Stentor that has run on this journal. If this is that version, save a snapshot \
@@ -111,11 +117,7 @@ impl Outage {
             failures.kinds.push(error.kind);
             failures.logged = now;
             if matches!(error.kind, ErrorKind::Missing | ErrorKind::Incomplete) {
-                warn!(
-                    %error,
-                    "waiting for the journal to be restored, instead of creating an empty one. If no restore is coming, \
-                     see `The journal is missing` in docs/guides/postgresql.md"
-                );
+                warn!(%error, "waiting for the journal: see `The journal is missing` in docs/guides/postgresql.md");
             } else {
                 warn!(%error, "can't use the database: retrying until it works");
             }

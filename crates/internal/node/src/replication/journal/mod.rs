@@ -31,7 +31,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-pub use self::attach::{Attached, attach, restore};
+pub use self::attach::{Attached, attach, create, restore};
 pub(crate) use self::driver::join;
 pub use self::error::JournalError;
 use self::letters::Calls;
