@@ -53,7 +53,7 @@ fn summary(config: &Config) -> String {
     if let Some(journal) = &config.journal {
         let _ = writeln!(text, "journal: {}\njournal-cluster: {}", journal.address(), journal.cluster);
     }
-    if !config.node.is_in_memory && !config.has_temporary_cache() {
+    if !config.node.is_in_memory {
         let _ = writeln!(text, "data-dir: {}", config.data_dir.display());
     }
     for (flag, urls) in [
@@ -129,7 +129,7 @@ fn certificates(settings: &TlsConfig, advertised: &[Url], warnings: &mut Vec<Str
 
 /// Checks that the data directory is neither etcd's nor that of a newer version or another kind of member.
 fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
-    if config.node.is_in_memory || config.has_temporary_cache() {
+    if config.node.is_in_memory {
         return Ok(());
     }
     if std::fs::read_dir(&config.data_dir).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {

@@ -16,7 +16,6 @@ mod restorable;
 #[cfg_attr(not(feature = "binary"), allow(dead_code))]
 pub(crate) mod salvage;
 mod stores;
-mod temporary;
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Seek as _};
@@ -44,7 +43,6 @@ use self::member_file::{Found, Id, MemberFile};
 #[cfg(all(feature = "binary", feature = "postgres"))]
 pub(crate) use self::restorable::Restorable;
 use self::stores::IfMissing;
-pub(crate) use self::temporary::Temporary;
 use crate::config::tls::OWN_DIRECTORY;
 use crate::files::{self, create_private};
 use crate::private;

@@ -97,7 +97,7 @@ impl Embedding {
             true if values.has("data-dir") || values.has("wal-dir") => {
                 Err(usage!("a server in memory has no --data-dir and no --wal-dir: remove them"))
             }
-            false if !values.has("data-dir") && !values.has("journal") => {
+            false if !values.has("data-dir") => {
                 Err(usage!("the server needs a place for its data: call `data_dir` or `in_memory`"))
             }
             _ => Ok(()),

@@ -22,8 +22,6 @@ pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub struct JournalConfig {
     /// Name of the cluster in the database.
     pub(crate) cluster: String,
-    /// True if there is no `--data-dir`. [`Config::data_dir`] is then the parent of a temporary directory.
-    is_temporary: bool,
     place: Place,
 }
 
@@ -71,16 +69,6 @@ impl JournalConfig {
         }
     }
 
-    /// Returns a text that differs between journals.
-    #[cfg(feature = "rocksdb")]
-    pub(crate) fn key(&self) -> String {
-        match &self.place {
-            #[cfg(feature = "postgres")]
-            Place::Postgres { settings, .. } => format!("{self} {}", settings.options()),
-            Place::Given(_) => self.to_string(),
-        }
-    }
-
     /// Returns the connection string without its password.
     pub(crate) fn address(&self) -> String {
         match &self.place {
@@ -107,21 +95,12 @@ impl Config {
     /// Keeps the log in this database, like `--journal`. For tests and the simulation.
     pub fn use_database(&mut self, database: Arc<dyn Database>) {
         let cluster = super::flags::default("journal-cluster").to_owned();
-        self.use_journal(JournalConfig { cluster, is_temporary: false, place: Place::Given(database) });
-    }
-
-    /// Returns whether [`Config::data_dir`] is only the parent of a temporary directory.
-    #[cfg(feature = "rocksdb")]
-    pub(crate) fn has_temporary_cache(&self) -> bool {
-        !self.node.is_in_memory && self.journal.as_ref().is_some_and(|journal| journal.is_temporary)
+        self.use_journal(JournalConfig { cluster, place: Place::Given(database) });
     }
 
     fn use_journal(&mut self, journal: JournalConfig) {
         (self.listen_peer_urls, self.node.initial_advertise_peer_urls, self.peer_tls) = Default::default();
         self.node.initial_cluster = [(self.node.name.clone(), Vec::new())].into();
-        if journal.is_temporary {
-            self.data_dir = std::env::temp_dir();
-        }
         self.wal_dir = self.data_dir.clone();
         self.journal = Some(journal);
     }
@@ -165,9 +144,6 @@ pub(super) fn check_flags(values: &Values, is_relay: bool) -> Result<(), ConfigE
         let flags = of_raft.join(", --");
         return Err(usage!("members on a journal have no peers and no log on disk: remove --{flags}"));
     }
-    if values.bool("auto-tls") && !values.has("data-dir") {
-        return Err(usage!("--auto-tls keeps its certificate on disk: set --data-dir"));
-    }
     Ok(())
 }
 
@@ -184,8 +160,7 @@ pub(super) fn journal(values: &Values, variables: Variables<'_>, mut config: Con
         ));
     }
     let place = place(values, variables)?;
-    let is_temporary = !values.has("data-dir");
-    config.use_journal(JournalConfig { cluster: cluster.to_owned(), is_temporary, place });
+    config.use_journal(JournalConfig { cluster: cluster.to_owned(), place });
     Ok(config)
 }
 
@@ -216,10 +191,11 @@ mod tests {
         for (config, warnings) in [run(&[], &[("STENTOR_JOURNAL", URL)]).unwrap(), from_file.unwrap()] {
             assert!(config.listen_peer_urls.is_empty() && warnings.is_empty(), "{warnings:?}");
             assert!(!format!("{config:?}").contains("hunter2"));
-            assert!(config.journal.is_some_and(|journal| journal.is_temporary && journal.cluster == "default"));
+            assert_eq!(config.data_dir, ok(&[]).data_dir);
+            assert!(config.journal.is_some_and(|journal| journal.cluster == "default"));
         }
         let config = ok(&[JOURNAL, "--data-dir=d", "--journal-cluster=team/a", "--initial-cluster="]);
-        assert!(config.journal.is_some_and(|journal| !journal.is_temporary && journal.cluster == "team/a"));
+        assert!(config.journal.is_some_and(|journal| journal.cluster == "team/a"));
         assert!(run(&[JOURNAL], &[]).unwrap().1[0].contains("other users"));
     }
 
@@ -228,7 +204,6 @@ mod tests {
         for (args, says) in [
             (&[JOURNAL, "--initial-cluster-state=new", "--wal-dir=w"][..], "remove --initial-cluster-state, --wal-dir"),
             (&[JOURNAL, "--peer-auto-tls"], "--peer-auto-tls"),
-            (&[JOURNAL, "--auto-tls"], "--data-dir"),
             (&[JOURNAL, "--journal-cluster="], "1 to 200"),
             (&["relay", "--source=a:1", JOURNAL], "a relay has no journal"),
             (&["salvage", JOURNAL], "only a cache"),

@@ -1,6 +1,6 @@
 //! The data directory of a member on a journal, which holds only a cache.
 //!
-//! The store and the archive are in the subdirectory [`CACHE`]. Only names that begin with it are ever deleted, so a wrong
+//! The store and the archive are in the subdirectory [`CACHE`]. Nothing outside it is ever deleted, so a wrong
 //! `--data-dir` can't cost the data of a member that uses Raft.
 
 use std::fs::{self, File};
@@ -12,7 +12,7 @@ use stentor_mvcc::engine::EngineError;
 use stentor_node::Storage;
 use stentor_proto::durable;
 
-use super::files::{self, create_private, unless_missing};
+use super::files::{create_private, unless_missing};
 use super::{Contents, DataDirError, Fault, IfMissing, LOG, aside, history, keep_etcd_out, lock, stores};
 use crate::config::relay::COPY;
 use crate::private;
@@ -20,8 +20,8 @@ use crate::private;
 /// Name of the cache within the data directory.
 pub(super) const CACHE: &str = "journal-cache";
 
-/// Name of a cache that is being deleted, so that a part of it is never opened.
-const REMOVED: &str = "journal-cache.removed";
+/// Maximum number of damaged caches that are kept, so that a member which keeps restarting doesn't fill its disk.
+const MAX_DAMAGED: usize = 3;
 
 /// Name of a file in the cache that describes damage which a start might not find again.
 const DAMAGE: &str = "damage";
@@ -53,7 +53,7 @@ impl Cache {
         Cache::check(path)?;
         let lock = lock(path).map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))?;
         keep_etcd_out(path)?;
-        private::protect(path, |name| name.starts_with(CACHE));
+        private::protect(path, |name| name == CACHE);
         Ok(Cache { path: path.to_path_buf(), _lock: lock })
     }
 
@@ -61,7 +61,7 @@ impl Cache {
     pub(crate) fn open(&self, cache_bytes: usize) -> Result<Storage, DataDirError> {
         let cache = self.path.join(CACHE);
         let failed = |cause| self.failed(cause);
-        files::remove_all(&self.path.join(REMOVED)).and_then(|()| create_private(&cache)).map_err(failed)?;
+        create_private(&cache).map_err(failed)?;
         if let Some(damage) = unless_missing(fs::read(cache.join(DAMAGE))).map_err(failed)? {
             return Err(Fault::Noted(String::from_utf8_lossy(&damage).into_owned()).into());
         }
@@ -93,9 +93,14 @@ impl Cache {
             .map_err(|cause| self.failed(cause))
     }
 
-    /// Deletes the cache, which must be closed.
-    pub(crate) fn remove(&self) -> Result<(), DataDirError> {
-        files::remove_atomically(&self.path.join(CACHE), &self.path.join(REMOVED)).map_err(|cause| self.failed(cause))
+    /// Moves a damaged cache aside, which must be closed. It can't be compared with the journal, so it may have writes
+    /// that the database lacks.
+    pub(crate) fn set_aside(&self) -> Result<(), DataDirError> {
+        let failed = |cause| self.failed(cause);
+        if aside::earlier(&self.path).map_err(failed)?.len() >= MAX_DAMAGED {
+            return Err(DataDirError::DamagedTooOften { path: self.path.clone() });
+        }
+        aside::set_stores_aside(&self.path, &[self.path.join(CACHE)]).map_err(failed)
     }
 
     fn failed(&self, cause: io::Error) -> DataDirError {
@@ -105,7 +110,7 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{DataDir, LOCK, SNAPSHOT};
+    use super::super::{DataDir, SNAPSHOT, files};
     use super::*;
 
     #[test]
@@ -134,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_cache_is_not_opened_again() {
+    fn a_damaged_cache_is_kept_but_not_opened_again() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::lock(folder.path()).unwrap();
         assert!(matches!(Cache::lock(folder.path()), Err(DataDirError::InUse { .. })));
@@ -143,8 +148,11 @@ mod tests {
         drop(storage);
         cache.note_damage(&Fault::StoreEmpty).unwrap();
         assert!(cache.open(0).err().unwrap().is_damage());
-        cache.remove().unwrap();
+        cache.set_aside().unwrap();
         cache.open(0).unwrap();
-        assert_eq!(files::names(folder.path()).unwrap(), [CACHE, "member", LOCK]);
+        assert!(aside::earlier(folder.path()).unwrap()[0].join(CACHE).join(DAMAGE).exists());
+
+        (1..MAX_DAMAGED).for_each(|number| fs::create_dir(folder.path().join(format!("damaged.{number}"))).unwrap());
+        assert!(matches!(cache.set_aside(), Err(DataDirError::DamagedTooOften { .. })));
     }
 }

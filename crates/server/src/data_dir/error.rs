@@ -62,9 +62,12 @@ pub(crate) enum DataDirError {
         "can't restore from {path}: {why}. Prepare a new directory with `stentorctl snapshot restore FILE --data-dir DIR`"
     )]
     NotRestorable { path: PathBuf, why: &'static str },
-    /// A temporary directory can't be created.
-    #[error("can't create a temporary cache in {path}: {cause}. Set --data-dir or TMPDIR")]
-    Temporary { path: PathBuf, cause: io::Error },
+    /// The directory has as many damaged caches as it may.
+    #[error(
+        "the cache is damaged, and {path} already has several damaged ones: check the disk and the memory of this machine. \
+         Once another member has all the data, delete the folders `damaged.*` there"
+    )]
+    DamagedTooOften { path: PathBuf },
     /// etcd has created its data next to that of Stentor.
     #[error(
         "etcd was started on {path}, and has created the directory `member` there. It has neither read nor changed the \

@@ -32,7 +32,7 @@ pub(super) trait Data: Send + Sync {
         damage: &Failure,
     ) -> Result<Option<Joined>, Failure>;
 
-    /// Opens the cache of a member on a journal, after emptying it if it `is_damaged`. Cancel safe.
+    /// Opens the cache of a member on a journal, after giving up the present one if it `is_damaged`. Cancel safe.
     async fn open_cache(&mut self, config: &Config, is_damaged: bool) -> Result<Storage, Failure>;
 
     /// Records which member the data belongs to, after it has started.

@@ -84,7 +84,7 @@ impl Data for Directory {
             sleep(repair::CLOSE_PAUSE).await;
         }
         if is_damaged {
-            cache.remove()?;
+            cache.set_aside()?;
         }
         Ok(cache.open(config.node.cache_bytes)?)
     }

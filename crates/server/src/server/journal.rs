@@ -16,7 +16,7 @@ use crate::member::Origin;
 /// Maximum number of damaged caches that one server replaces. After that, the operator must check the disk.
 const MAX_REPLACED: usize = 3;
 
-/// Opens the cache, and waits until the database answers. The cache is emptied first if there is `damage`. Cancel safe.
+/// Opens the cache, and waits until the database answers. The cache is replaced first if there is `damage`. Cancel safe.
 pub(super) async fn open(
     config: &Config,
     journal: &JournalConfig,

@@ -45,7 +45,7 @@ pub(crate) use self::error::Failure;
 pub use self::error::{Error, ErrorKind};
 use crate::config::Config;
 #[cfg(feature = "rocksdb")]
-use crate::data_dir::{Temporary, copy};
+use crate::data_dir::copy;
 
 /// The endpoint that clients in this process show in their errors. It is never resolved.
 const ENDPOINT: &str = "in-process:2379";
@@ -87,11 +87,7 @@ pub(crate) struct Host {
     stop: CancellationToken,
     /// If set, running calls get no time to finish.
     is_hurried: AtomicBool,
-    /// Set once a run has served clients.
-    has_served: AtomicBool,
-    /// True if the member couldn't use the database of its journal when its last run ended.
-    lacks_database: AtomicBool,
-    /// Number of damaged caches of a journal that were emptied.
+    /// Number of damaged caches of a journal that were replaced.
     replaced_caches: AtomicUsize,
     state: watch::Sender<Lifecycle>,
     /// The port for clients in this process.
@@ -299,22 +295,6 @@ fn supervise(mut config: Config, host: &Host, threads: Threads) -> Result<(), Fa
     #[cfg(feature = "rocksdb")]
     if !config.node.is_in_memory && config.journal.is_none() {
         copy::locate_data(&mut config)?;
-    }
-    #[cfg(feature = "rocksdb")]
-    if let Some(journal) = config.journal.as_ref().filter(|_| config.has_temporary_cache()) {
-        let temporary = Temporary::open(&config.data_dir, &journal.key())?;
-        let path = temporary.path.clone();
-        let ended = keep_running(Config { data_dir: path.clone(), wal_dir: path.clone(), ..config }, host, threads);
-        let is_needed = match host.has_served.load(Ordering::Relaxed) {
-            true => ended.as_ref().is_err_and(Failure::is_loss) || host.lacks_database.load(Ordering::Relaxed),
-            false => temporary.is_inherited,
-        };
-        if is_needed {
-            temporary.keep();
-        } else {
-            temporary.remove();
-        }
-        return ended.map_err(|failure| failure.with_cache(is_needed.then_some(&path)));
     }
     let cache = (!config.node.is_in_memory).then(|| config.data_dir.clone());
     keep_running(config, host, threads).map_err(|failure| failure.with_cache(cache.as_deref()))

@@ -91,7 +91,6 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
         instance.clients.serve(host.port.listen(), client_app);
         member.set_serving().await;
         has_served = true;
-        host.has_served.store(true, Ordering::Relaxed);
         let urls: Vec<_> = config.listen_client_urls.iter().map(ToString::to_string).collect();
         info!(
             revision = node.view().revision().get(),
@@ -130,10 +129,6 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     } else if !instance.stop().await {
         info!("aborted unfinished calls");
     }
-    // A member on a journal removes itself when it stops, if it has the time and the database answers.
-    let is_listed = node.view().members().get(node.identity().member_id).is_some();
-    let has_tried = !host.is_hurried.load(Ordering::Relaxed) || node.leadership.database_error().is_some();
-    host.lacks_database.store(is_listed && has_tried, Ordering::Relaxed);
     // This follows the stop, so that it includes what the last calls have found.
     data.note_damage(&node);
     ended.map_err(|failure| relay::after_stop(&node, failure))

@@ -1,8 +1,5 @@
 //! The binary on PostgreSQL: its start, its cache, and the commands `stentor journal`.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-
 use stentor_harness::process::{Postgres, READY, Server, ctl_command, free_port, to_text};
 use stentor_harness::programs;
 
@@ -16,16 +13,10 @@ fn postgres() -> Option<Postgres> {
     Some(Postgres::start(&programs::postgresql_or_skip()?, &[]).unwrap())
 }
 
-/// Returns a member whose cache is a temporary directory in `tmp`.
-fn member(url: &str, tmp: &Path, flags: &[&str]) -> Server {
-    let mut server = unstarted(&[&["--data-dir="], flags].concat());
+fn member(url: &str, flags: &[&str]) -> Server {
+    let mut server = unstarted(flags);
     server.set_variable("STENTOR_JOURNAL", Some(url));
-    server.set_variable("TMPDIR", tmp.to_str());
     server
-}
-
-fn caches(tmp: &Path) -> Vec<PathBuf> {
-    fs::read_dir(tmp).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 /// Runs `stentor journal`. Returns its output, which is an error if it has failed.
@@ -54,16 +45,15 @@ async fn replace(server: &Server, old: Option<&str>, new: &str) -> i64 {
 }
 
 #[tokio::test]
-async fn a_member_waits_for_its_database_and_leaves_nothing_behind() {
-    let tmp = tempfile::tempdir().unwrap();
+async fn a_member_waits_for_its_database_and_hides_its_password() {
     let url = format!("postgres://u:hunter2@127.0.0.1:{}/d", free_port());
-    let mut server = member(&url, tmp.path(), &["--experimental-wait-cluster-ready-timeout=10ms", "--log-level=debug"]);
+    let mut server = member(&url, &["--experimental-wait-cluster-ready-timeout=10ms", "--log-level=debug"]);
     wait_for(&spawn_as_service(&mut server), "READY=1");
     server.wait_for_log("the database is unreachable").unwrap();
     assert!(http_get(server.port, "/livez").starts_with("HTTP/1.1 200"));
     assert!(http_get(server.port, "/readyz").contains("has not read its journal"));
     stop(&mut server).await;
-    assert_eq!((caches(tmp.path()), server.logged(READY)), (Vec::new(), 0));
+    assert_eq!(server.logged(READY), 0);
 
     let checked = server.command().arg("--check-config").output().unwrap();
     let shown = to_text(&checked.stdout) + &to_text(&checked.stderr) + &server.log();
@@ -75,7 +65,7 @@ async fn a_member_waits_for_its_database_and_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn a_store_moves_from_raft_to_postgresql_and_back() {
-    let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let Some(postgres) = postgres() else { return };
     let url = postgres.url();
     let mut raft = start(&[]);
     replace(&raft, None, "raft").await;
@@ -84,14 +74,14 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
     stop(&mut raft).await;
 
     for (directory, advice) in [(raft.data_dir(), "remove --journal"), (prepared.clone().into(), "journal restore")] {
-        let mut wrong = member(&url, tmp.path(), &["--data-dir", directory.to_str().unwrap()]);
+        let mut wrong = member(&url, &["--data-dir", directory.to_str().unwrap()]);
         assert!(refusal(&mut wrong).await.to_string().contains(advice), "{}", wrong.log());
     }
     let restore = |name: &str| journal(&url, &["restore", "--data-dir", &prepared, "--journal-cluster", name]);
     restore("moved").unwrap();
     assert!(restore("again").unwrap_err().contains("empty"));
 
-    let mut moved = member(&url, tmp.path(), &["--journal-cluster=moved", "--data-dir", &prepared]);
+    let mut moved = member(&url, &["--journal-cluster=moved", "--data-dir", &prepared]);
     moved.restart().unwrap();
     assert!(replace(&moved, Some("raft"), "journal").await > on_raft);
     moved.restart().unwrap();
@@ -108,10 +98,10 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
 
 #[tokio::test]
 async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
-    let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let Some(postgres) = postgres() else { return };
     let url = postgres.url();
     journal(&url, &["create"]).unwrap();
-    let mut server = member(&url, tmp.path(), &[]);
+    let mut server = member(&url, &[]);
     server.restart().unwrap();
     let before = replace(&server, None, "v").await;
     let other = || stentor_server::Server::builder().journal(&url).in_memory().flags(["--journal-cluster=other"]);
@@ -131,21 +121,21 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     server.wait_for_log(WAITING).unwrap();
     assert!(journal(&url, &["create"]).unwrap_err().contains("only parts"));
     stop(&mut server).await;
-    let cache = caches(tmp.path()).remove(0).to_str().unwrap().to_owned();
-    assert!(server.log().contains(&cache), "{}", server.log());
+    let cache = server.data_dir().to_str().unwrap().to_owned();
     journal(&url, &["delete", "--journal-cluster=default", "--force"]).unwrap();
     journal(&url, &["restore", "--data-dir", &cache]).unwrap();
+    // The member can't know that this cluster has its data.
+    assert!(refusal(&mut server).await.to_string().contains("use an empty --data-dir"), "{}", server.log());
+    server.set_data_dir(server.path("empty"));
     server.restart().unwrap();
     assert!(replace(&server, Some("v"), "w").await > before + 1);
-    stop(&mut server).await;
-    assert!(caches(tmp.path()).is_empty());
 }
 
 #[tokio::test]
 async fn a_member_waits_until_one_of_several_commands_has_created_its_cluster() {
-    let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let Some(postgres) = postgres() else { return };
     let url = postgres.url();
-    let mut server = member(&url, tmp.path(), &[]);
+    let mut server = member(&url, &[]);
     server.spawn().unwrap();
     server.wait_for_log("stentor journal create").unwrap();
 
@@ -160,9 +150,9 @@ async fn a_member_waits_until_one_of_several_commands_has_created_its_cluster() 
 
 #[tokio::test]
 async fn members_wait_for_a_dump_to_be_restored() {
-    let (Some(mut postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let Some(mut postgres) = postgres() else { return };
     journal(&postgres.url(), &["create"]).unwrap();
-    let mut old = member(&postgres.url(), tmp.path(), &[]);
+    let mut old = member(&postgres.url(), &[]);
     old.restart().unwrap();
     let before = replace(&old, None, "dumped").await;
     old.kill();
@@ -170,8 +160,7 @@ async fn members_wait_for_a_dump_to_be_restored() {
     postgres.sql("DROP OWNED BY stentor").unwrap();
 
     // The member without a cache comes first, and nothing tells it that the cluster has existed.
-    let elsewhere = tempfile::tempdir().unwrap();
-    let mut new = member(&postgres.url(), elsewhere.path(), &[]);
+    let mut new = member(&postgres.url(), &[]);
     new.spawn().unwrap();
     new.wait_for_log(WAITING).unwrap();
     assert!(http_get(new.port, "/readyz").contains("has not read its journal"));
@@ -186,18 +175,26 @@ async fn members_wait_for_a_dump_to_be_restored() {
 }
 
 #[tokio::test]
-async fn the_cache_of_a_killed_member_shows_a_loss_and_has_the_lost_write() {
-    let (Some(mut postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
-    journal(&postgres.url(), &["create"]).unwrap();
-    let mut server = member(&postgres.url(), tmp.path(), &[]);
+async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write() {
+    let Some(programs) = programs::postgresql_or_skip() else { return };
+    let mut postgres = Postgres::start_with_standby(&programs, &[]).unwrap();
+    let [primary, standby] =
+        [postgres.primary().address(), postgres.standby().address()].map(|it| Postgres::url_of(&[it]));
+    journal(&primary, &["create"]).unwrap();
+    let mut server = member(&primary, &["--data-dir="]);
+    let directory = server.path("").to_str().unwrap().to_owned();
+    server.wrapper = ["sh", "-c", r#"cd "$0" && exec "$@""#, &directory].map(String::from).into();
     server.restart().unwrap();
-    postgres.primary().run("pg_dump", &["--format=custom", "--file=dump"]).unwrap();
+    postgres.set_synchronous(false).unwrap();
+    postgres.cut_replication().unwrap();
     replace(&server, None, "lost").await;
     server.kill();
-    postgres.primary().run("pg_restore", &["--clean", "dump"]).unwrap();
+    postgres.primary().kill();
+    postgres.promote().unwrap();
+    postgres.set_synchronous(false).unwrap();
 
+    server.set_variable("STENTOR_JOURNAL", Some(&standby));
     assert!(refusal(&mut server).await.to_string().contains("lost acknowledged writes"), "{}", server.log());
-    let cache = caches(tmp.path()).remove(0);
-    let restore = ["restore", "--journal-cluster=recovered", "--data-dir", cache.to_str().unwrap()];
-    assert!(journal(&postgres.url(), &restore).unwrap().contains("with 1 keys"));
+    let restore = ["restore", "--journal-cluster=recovered", "--data-dir", &format!("{directory}/default.etcd")];
+    assert!(journal(&standby, &restore).unwrap().contains("with 1 keys"));
 }

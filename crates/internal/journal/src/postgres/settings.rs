@@ -206,11 +206,6 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns the settings of the session, as in the keyword `options`. They may choose the schema of the tables.
-    pub fn options(&self) -> &str {
-        &self.options
-    }
-
     /// Returns whether a session has the search path that was asked for, if any.
     pub(crate) fn accepts_search_path(&self, found: &str) -> bool {
         let asked = self.options.rsplit_once("search_path=");

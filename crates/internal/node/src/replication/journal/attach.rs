@@ -88,8 +88,7 @@ pub fn attach<'a>(
         outage.end();
         // A cache of an earlier generation is still good if the journal has all of its rows.
         let is_outdated = known.is_some_and(|known| {
-            known.label.cluster_id != label.cluster_id
-                || (known.label.generation != label.generation && verify(label, known.place, &reply) != Ok(true))
+            known.label.generation != label.generation && verify(label, known.place, &reply) != Ok(true)
         });
         let identity = Identity {
             cluster_id: label.cluster_id,
@@ -104,7 +103,7 @@ pub fn attach<'a>(
             ..Identity::default()
         };
         if is_outdated {
-            warn!("the journal was restored, or a loss was accepted: replacing the cache");
+            warn!("a loss was accepted: replacing the cache");
             store = open_store(received.begin()?, settings, environment)?;
             store.set_identity(&identity)?;
             received.complete()?;
@@ -208,10 +207,8 @@ impl Examiner<'_> {
             self.is_forced = false;
         }
         let loss = match known.map(|known| (known.label, verify(known.label, known.place, &reply))) {
-            // Otherwise the journal may have been created by a member that found the database empty.
-            Some((own, Err(Fault::Replaced(_))))
-                if own.cluster_id != label.cluster_id && !(label.is_restored && label.generation > own.generation) =>
-            {
+            // Not even a restored cluster replaces the cache: nothing shows that it was restored from this data.
+            Some((own, _)) if own.cluster_id != label.cluster_id => {
                 return Err(JournalError::Foreign { cache: own.cluster_id, journal: label.cluster_id });
             }
             Some((_, Err(fault @ Fault::Lost { .. }))) => {

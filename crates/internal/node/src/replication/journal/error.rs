@@ -22,11 +22,10 @@ pub enum JournalError {
          them, create a new cluster from the most recent cache with `stentor journal restore`"
     )]
     Lost(#[source] Fault),
-    /// The cache belongs to another cluster, which the journal isn't known to replace.
+    /// The cache belongs to another cluster.
     #[error(
         "the cache belongs to cluster {cache:x}, but the database has cluster {journal:x}: check --journal and \
-         --journal-cluster. If the database was emptied by accident, the cache may be the last copy of the data. \
-         Otherwise, delete it"
+         --journal-cluster. To join that cluster, as after `stentor journal restore`, use an empty --data-dir"
     )]
     Foreign {
         /// Id of the cache's cluster.
