@@ -108,6 +108,9 @@ pub(crate) struct Content {
     pub(crate) claim: Option<Claim>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub(crate) entries: Vec<Bytes>,
+    /// True if no client can observe any of the entries. The author decides, so that all versions agree.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_bookkeeping: bool,
 }
 
 impl Content {

@@ -16,7 +16,8 @@
 //!
 //! let election_timeout = Duration::from_secs(1);
 //! let heartbeat = Duration::from_millis(100);
-//! let mut protocol = Protocol::new(Options { member: 1, election_timeout, heartbeat }, label, Cursor::default());
+//! let options = Options { member: 1, election_timeout, heartbeat, is_bookkeeping: |_| false };
+//! let mut protocol = Protocol::new(options, label, Cursor::default());
 //! protocol.propose("hello".into());
 //! let now = Duration::ZERO;
 //! let mut applied = Vec::new();

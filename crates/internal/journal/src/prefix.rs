@@ -19,6 +19,9 @@ pub enum Fault {
         /// Position of the journal's last row.
         end: u64,
     },
+    /// The journal lacks only rows of the members' bookkeeping. The member must read it again from the beginning.
+    #[error("the journal lacks rows that this member has applied, but none that clients could observe")]
+    Diverged,
     /// The journal is marked as lost.
     #[error("a member has found that rows are missing")]
     MarkedLost,

@@ -79,6 +79,11 @@ pub struct JournalCursor {
     /// size of all rows so far
     #[prost(uint64, tag = "5")]
     pub bytes: u64,
+    /// the last row that had more than the members' bookkeeping
+    #[prost(uint64, tag = "6")]
+    pub observable_position: u64,
+    #[prost(fixed64, tag = "7")]
+    pub observable_checksum: u64,
 }
 /// Begins a lineage. It has no effect if the store has another one than `parent`, unless it is a fork.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -317,7 +317,7 @@ fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(),
                 }
             }
             Err(failure) if failure.is_damage() => damage = Some(failure),
-            Err(failure) if matches!(failure.of_journal(), Some(JournalError::Replaced)) => {
+            Err(failure) if matches!(failure.of_journal(), Some(JournalError::Replaced(_))) => {
                 warn!(error = %failure, "starting again");
             }
             ended => return ended,

@@ -9,6 +9,7 @@ use stentor_harness::database::{Replication, Service, Tables};
 use stentor_harness::in_process::{Disks, Setup, TestCluster};
 use stentor_journal::ErrorKind;
 use stentor_node::Halt;
+use stentor_node::journal::JournalError;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -272,6 +273,42 @@ async fn a_loss_stops_all_members_until_it_is_accepted() {
     let mut watching = Watching::open(cluster.channel(1)).await;
     let id = watching.watch(from(lost + 1, everything())).await;
     assert!(watching.until_compacted(id).await > lost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
+    let (mut cluster, database) = start(&[]).await;
+    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
+    let revision = cluster.put(1, "k", "kept").await.unwrap();
+    database.set_replication(Replication::Lagging);
+    // The leader checkpoints the lease, and a member departs.
+    sleep(Duration::from_secs(70)).await;
+    cluster.stop(3).await;
+    sleep(Duration::from_secs(2)).await;
+    database.fail_over();
+    for member in [1, 2] {
+        let halt = timeout(TIMEOUT, cluster.member(member).node.writes.failed()).await.unwrap();
+        assert!(matches!(halt, Halt::Journal(JournalError::Replaced(_))), "{halt}");
+        cluster.stop(member).await;
+    }
+    for member in MEMBERS {
+        cluster.restart(member).await;
+    }
+    assert_eq!(cluster.put(3, "k", "next").await.unwrap(), revision + 1);
+    cluster.converge().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_renewal_of_a_checkpointed_lease_is_a_loss() {
+    let (cluster, database) = start(&[]).await;
+    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
+    sleep(Duration::from_secs(70)).await;
+    database.set_replication(Replication::Lagging);
+    assert_eq!(keep_alive(&cluster, 1, 7).await, 600);
+    let leader = cluster.until_leader(&MEMBERS).await;
+    database.fail_over();
+    let halt = timeout(TIMEOUT, cluster.member(leader).node.writes.failed()).await.unwrap();
+    assert!(matches!(halt, Halt::Journal(JournalError::Lost(_))), "{halt}");
 }
 
 #[tokio::test(start_paused = true)]

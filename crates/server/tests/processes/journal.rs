@@ -198,3 +198,50 @@ async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write()
     let restore = ["restore", "--journal-cluster=recovered", "--data-dir", &format!("{directory}/default.etcd")];
     assert!(journal(&standby, &restore).unwrap().contains("with 1 keys"));
 }
+
+#[tokio::test]
+async fn a_member_returns_from_a_copy_of_the_database_without_stopping_the_others() {
+    let (Some(mut postgres), Some(mut copy)) = (postgres(), postgres()) else { return };
+    journal(&postgres.url(), &["create"]).unwrap();
+    let mut staying = member(&postgres.url(), &[]);
+    let mut rehearsing = member(&postgres.url(), &[]);
+    staying.restart().unwrap();
+    rehearsing.restart().unwrap();
+    let before = replace(&rehearsing, None, "copied").await;
+    stop(&mut rehearsing).await;
+    let dump = postgres.primary().run("pg_dump", &[]).unwrap();
+    copy.primary().write_file("dump", &dump).unwrap();
+    copy.primary().run("psql", &["--set=ON_ERROR_STOP=1", "--file=data/dump"]).unwrap();
+
+    rehearsing.set_variable("STENTOR_JOURNAL", Some(&copy.url()));
+    rehearsing.restart().unwrap();
+    stop(&mut rehearsing).await;
+    replace(&staying, Some("copied"), "meanwhile").await;
+    rehearsing.set_variable("STENTOR_JOURNAL", Some(&postgres.url()));
+    rehearsing.restart().unwrap();
+    assert_eq!(replace(&rehearsing, Some("meanwhile"), "back").await, before + 2);
+    assert_eq!(replace(&staying, Some("back"), "on").await, before + 3);
+}
+
+#[tokio::test]
+async fn a_running_member_continues_after_a_failover_that_has_dropped_only_bookkeeping() {
+    let Some(programs) = programs::postgresql_or_skip() else { return };
+    let mut postgres = Postgres::start_with_standby(&programs, &[]).unwrap();
+    journal(&postgres.url(), &["create"]).unwrap();
+    let mut first = member(&postgres.url(), &[]);
+    first.restart().unwrap();
+    let before = replace(&first, None, "kept").await;
+    postgres.set_synchronous(false).unwrap();
+    postgres.cut_replication().unwrap();
+    // The standby never learns that this member has arrived.
+    let mut second = member(&postgres.url(), &[]);
+    second.restart().unwrap();
+    first.kill();
+    postgres.primary().kill();
+    postgres.promote().unwrap();
+    postgres.set_synchronous(false).unwrap();
+
+    second.wait_for_log("replacing the cache").unwrap();
+    first.restart().unwrap();
+    assert_eq!(replace(&first, Some("kept"), "next").await, before + 1);
+}

@@ -43,6 +43,8 @@ pub struct Options {
     pub election_timeout: Duration,
     /// Time between two exchanges while others append and no hints arrive.
     pub heartbeat: Duration,
+    /// Returns true if no client can observe an entry, so that it is no loss if the database drops it.
+    pub is_bookkeeping: fn(&Bytes) -> bool,
 }
 
 /// The state of a journal after a row. It is the same on all members.
@@ -50,6 +52,8 @@ pub struct Options {
 pub struct Cursor {
     /// Place of the row.
     pub place: Place,
+    /// Place of the last row that had more than [bookkeeping](Options::is_bookkeeping).
+    pub observable: Place,
     /// Term of the row's entries.
     pub term: u64,
     /// Leader of that term.
@@ -60,7 +64,7 @@ pub struct Cursor {
 
 impl Default for Cursor {
     fn default() -> Cursor {
-        Cursor { place: Place::default(), term: 1, leader: None, bytes: 0 }
+        Cursor { place: Place::default(), observable: Place::default(), term: 1, leader: None, bytes: 0 }
     }
 }
 
@@ -146,6 +150,8 @@ pub struct Protocol {
     needs_snapshot: bool,
     has_caught_up: bool,
     misses: u32,
+    /// True once the journal was found to lack the place of the cursor. The member then only finds out what it lacks.
+    has_diverged: bool,
 
     turn: u64,
     sent: Option<Sent>,
@@ -190,6 +196,7 @@ impl Protocol {
             needs_snapshot: false,
             has_caught_up: false,
             misses: 0,
+            has_diverged: false,
             turn: 0,
             sent: None,
             last_began: Duration::ZERO,
@@ -409,7 +416,8 @@ impl Protocol {
         let appends = self.may_append() && self.append_retry.is_none_or(|retry| retry.at <= now);
         let (append, batch) = server.filter(|_| appends).and_then(|server| self.batch(server)).unzip();
         let is_beat = self.others.listed_at.is_none_or(|at| now >= at + election_timeout / BEATS_PER_TIMEOUT);
-        let reads_rows = self.reads_rows();
+        let reads_rows = self.reads_rows() || self.has_diverged;
+        let after = if self.has_diverged { self.cursor.observable } else { self.cursor.place };
         let lists_members = is_beat || server.is_none();
         self.sent = Some(Sent { began: now, reads_rows, lists_members, batch });
         self.last_began = now;
@@ -422,7 +430,7 @@ impl Protocol {
             turn: self.turn,
             note: Note { payload, ..self.note.clone() }.encode_to_vec().into(),
             append,
-            after: self.cursor.place.position,
+            after: after.position,
             max_rows: if reads_rows { MAX_ROWS } else { 0 },
             // The failure may have been a timeout on a slow network.
             max_bytes: if self.retry.is_some() { MAX_READ_BYTES / 16 } else { MAX_READ_BYTES },
@@ -436,7 +444,8 @@ impl Protocol {
         if claim.is_none() && entries.is_empty() {
             return None;
         }
-        let content = Content { author: self.options.member, turn: self.turn, claim, entries };
+        let is_bookkeeping = entries.iter().all(self.options.is_bookkeeping);
+        let content = Content { author: self.options.member, turn: self.turn, claim, entries, is_bookkeeping };
         let batch = content.to_batch();
         let own = Own { content, digest: batch.digest, bytes: batch.data.len() };
         Some((Append { server, batch, wakes_others: !self.others.is_empty() }, own))
@@ -472,7 +481,11 @@ impl Protocol {
         let Some(sent) = self.sent.take() else { return Ok(News::default()) };
         // Verify before using any part of the reply: it may come from another journal, or from one that has lost rows.
         let start = self.cursor.place;
-        let was_verified = verify(self.label, self.cursor.place, &reply)?;
+        let was_verified = match verify(self.label, start, &reply) {
+            Err(Fault::Lost { .. }) => return self.diverge(now, &reply),
+            _ if self.has_diverged => return self.diverge(now, &reply),
+            verified => verified?,
+        };
         let Reply { server, head, has_appended, rows, present } = reply;
         self.retry = None;
         self.end = head.end.position;
@@ -534,9 +547,29 @@ impl Protocol {
         Ok(news)
     }
 
+    /// Decides whether a journal without the place of the cursor has lost anything that clients could observe. Returns
+    /// no news if that takes another exchange, which reads the row after the last observable one.
+    fn diverge(&mut self, now: Duration, reply: &Reply) -> Result<News, Fault> {
+        let Cursor { place, observable, .. } = self.cursor;
+        if verify(self.label, observable, reply)? {
+            return Err(Fault::Diverged);
+        }
+        self.misses = if self.has_diverged { self.misses + 1 } else { 0 };
+        if self.misses >= MAX_MISSES {
+            // That row is trimmed or damaged, so nothing proves that the journal is complete.
+            let label = Label::from_bytes(&reply.head.label)?;
+            return Err(Fault::Lost { label, known: place.position, end: reply.head.end.position });
+        }
+        self.has_diverged = true;
+        self.needs_snapshot = false;
+        // Like a failed exchange, this one lets the member neither append nor vouch for the server.
+        self.fail(now);
+        Ok(News::default())
+    }
+
     /// Moves the cursor past the next row.
     fn commit(&mut self, place: Place, content: Content, bytes: usize, news: &mut News) {
-        let Content { author, turn, claim, entries } = content;
+        let Content { author, turn, claim, entries, is_bookkeeping } = content;
         let own = self.options.member;
         self.unknown.take_if(|unknown| author == own && turn == unknown.own.content.turn);
         news.has_listed |= self.others.mentioned(author);
@@ -545,6 +578,9 @@ impl Protocol {
             self.cursor.term = term;
             self.cursor.leader = leader;
             news.has_listed |= leader.is_some_and(|leader| self.others.mentioned(leader));
+        }
+        if !is_bookkeeping {
+            self.cursor.observable = place;
         }
         (self.cursor.place, self.cursor.bytes) = (place, self.cursor.bytes + bytes as u64 + ROW_OVERHEAD);
         news.rows.push(Committed { cursor: self.cursor, entries });

@@ -37,7 +37,9 @@ impl World {
     }
 
     fn add(&mut self) -> usize {
-        let options = Options { member: self.members.len() as u64, election_timeout: TIMEOUT, heartbeat: 2 * STEP };
+        let member = self.members.len() as u64;
+        let is_bookkeeping = |entry: &Bytes| entry == "bookkeeping";
+        let options = Options { member, election_timeout: TIMEOUT, heartbeat: 2 * STEP, is_bookkeeping };
         let protocol = Protocol::new(options, LABEL, Cursor::default());
         self.members.push(Member { protocol, applied: Vec::new(), fault: None });
         self.members.len() - 1
@@ -346,12 +348,44 @@ fn a_member_neither_applies_nor_appends_after_a_loss() {
 }
 
 #[test]
+fn missing_bookkeeping_is_no_loss_but_hides_none() {
+    for (missing, rows) in ["bookkeeping", "lost"].into_iter().flat_map(|it| (0..4).map(move |rows| (it, rows))) {
+        let mut world = World::new(2);
+        world.write(1, "kept");
+        let backup = world.tables.clone();
+        world.write(1, missing);
+        world.write(1, "bookkeeping");
+        world.tables = backup;
+        (0..rows).for_each(|_| world.write(0, "other"));
+        world.write(1, "more");
+        world.run(&[1], TIMEOUT);
+        let lost = Fault::Lost { label: LABEL, known: 3, end: 2 + rows };
+        assert_eq!(world.members[1].fault, Some(if missing == "lost" { lost } else { Fault::Diverged }));
+        assert_eq!((world.applied(1).len(), world.tables.rows.len() as u64), (3, 2 + rows));
+    }
+}
+
+#[test]
+fn missing_bookkeeping_counts_as_a_loss_if_the_proof_is_trimmed() {
+    let mut world = World::new(1);
+    world.write(0, "kept");
+    world.write(0, "bookkeeping");
+    world.write(0, "bookkeeping");
+    let backup = world.tables.clone();
+    world.write(0, "bookkeeping");
+    world.tables = backup;
+    world.tables.rows.retain(|position, _| *position > 3);
+    world.run(&[0], 5 * TIMEOUT);
+    assert_eq!(world.members[0].fault, Some(Fault::Lost { label: LABEL, known: 5, end: 4 }));
+}
+
+#[test]
 fn another_label_stops_a_member() {
     let [earlier, later] = [4, 6].map(|generation| Label { generation, ..LABEL });
     let foreign = Label { cluster_id: 1, ..LABEL };
     for (label, fault) in [
         (Bytes::from_static(b"\xff"), Fault::DamagedHead),
-        (earlier.to_bytes(), Fault::Lost { label: earlier, known: 1, end: 1 }),
+        (earlier.to_bytes(), Fault::Lost { label: earlier, known: 0, end: 1 }),
         (later.to_bytes(), Fault::Replaced(later)),
         (foreign.to_bytes(), Fault::Replaced(foreign)),
     ] {

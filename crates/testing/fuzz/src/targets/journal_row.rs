@@ -24,7 +24,7 @@ fn decode(bytes: &[u8]) -> Outcome {
         present: vec![Presence { member: 2, note: Bytes::copy_from_slice(bytes) }],
         ..Reply::default()
     };
-    let options = Options { member: 1, election_timeout: time, heartbeat: time };
+    let options = Options { member: 1, election_timeout: time, heartbeat: time, is_bookkeeping: |_| false };
     let mut protocol = Protocol::new(options, LABEL, Cursor::default());
     protocol.begin(time, Bytes::new());
     let Ok(news) = protocol.finish(time, reply) else { return Outcome::Refused };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_journal::{
-    Batch, Database, DatabaseError, ErrorKind, Exchange, Fault, Head, Label, Place, Reply, Summary, verify,
+    Batch, Cursor, Database, DatabaseError, ErrorKind, Exchange, Fault, Head, Label, Place, Reply, Summary, verify,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::Revision;
@@ -44,7 +44,18 @@ pub(crate) struct Origin {
 #[derive(Clone, Copy)]
 struct Known {
     label: Label,
-    place: Place,
+    cursor: Cursor,
+}
+
+/// How a cache relates to a journal that has lost nothing, or whose loss was accepted.
+#[derive(Clone, Copy, PartialEq)]
+enum Fit {
+    /// The member continues with the cache.
+    Continues,
+    /// The journal lacks rows of the cache, but none that clients could observe.
+    Diverged,
+    /// The cache may have writes whose loss was accepted.
+    Outdated,
 }
 
 /// Opens a cache, and compares it with the journal in `database`. Empties the cache if it differs from the journal only
@@ -74,7 +85,7 @@ pub fn attach<'a>(
             reopening: (environment.random)().max(1),
         };
         let mut outage = Outage::default();
-        let (label, reply) = loop {
+        let (label, head, fit) = loop {
             match examiner.examine(known).await {
                 Ok(Some(found)) => break found,
                 Ok(None) => {}
@@ -86,10 +97,6 @@ pub fn attach<'a>(
             }
         };
         outage.end();
-        // A cache of an earlier generation is still good if the journal has all of its rows.
-        let is_outdated = known.is_some_and(|known| {
-            known.label.generation != label.generation && verify(label, known.place, &reply) != Ok(true)
-        });
         let identity = Identity {
             cluster_id: label.cluster_id,
             // Two processes must never share an id, even if one has a copy of the other's cache.
@@ -97,13 +104,16 @@ pub fn attach<'a>(
             // Compacted history is kept under this id.
             log_id: stored
                 .and_then(|stored| stored.log_id)
-                .filter(|_| !is_outdated)
+                .filter(|_| fit != Fit::Outdated)
                 .or_else(|| Some((environment.random)())),
             journal_generation: label.generation,
             ..Identity::default()
         };
-        if is_outdated {
-            warn!("a loss was accepted: replacing the cache");
+        if fit != Fit::Continues {
+            match fit {
+                Fit::Diverged => warn!("{}: replacing the cache", Fault::Diverged),
+                _ => warn!("a loss was accepted: replacing the cache"),
+            }
             store = open_store(received.begin()?, settings, environment)?;
             store.set_identity(&identity)?;
             received.complete()?;
@@ -112,7 +122,7 @@ pub fn attach<'a>(
             store.set_identity(&identity)?;
         }
         let opened = Opened { store, identity, received, archive };
-        Ok(Attached { opened, origin: Origin { database, label, has_snapshot: reply.head.snapshot.is_some() } })
+        Ok(Attached { opened, origin: Origin { database, label, has_snapshot: head.snapshot.is_some() } })
     })
 }
 
@@ -125,7 +135,7 @@ fn known_by(store: &Store, identity: Option<Identity>) -> Result<Option<Known>, 
         None if is_empty => Ok(None),
         Some(Identity { cluster_id, journal_generation: generation @ 1.., .. }) => {
             let label = Label { cluster_id, generation, ..Label::default() };
-            Ok((!is_empty).then(|| Known { label, place: cursor_of(view.journal_cursor()).place }))
+            Ok((!is_empty).then(|| Known { label, cursor: cursor_of(view.journal_cursor()) }))
         }
         _ => Err(JournalError::NotACache),
     }
@@ -190,35 +200,51 @@ struct Examiner<'a> {
 }
 
 impl Examiner<'_> {
-    /// Returns the label of the journal and the reply that has it, or `None` if the journal must be examined again.
-    async fn examine(&mut self, known: Option<Known>) -> Result<Option<(Label, Reply)>, JournalError> {
+    /// Returns the label and the head of the journal, and how the cache fits. `None` asks for another examination.
+    async fn examine(&mut self, known: Option<Known>) -> Result<Option<(Label, Head, Fit)>, JournalError> {
         let Visitor { database, limit, .. } = self.visitor;
-        let reply = match self.visitor.look(known.map_or(0, |known| known.place.position)).await {
+        let mut reply = match self.visitor.look(known.map_or(0, |known| known.cursor.place.position)).await {
             // A cache, or an operator who accepts a loss, shows that the cluster isn't new.
             Err(error) if error.kind == ErrorKind::Missing && known.is_none() && !self.is_forced => {
                 return Err(DatabaseError::new(error.kind, format!("{}. {HOW_TO_CREATE}", error.cause)).into());
             }
             reply => reply?,
         };
+        let mut verified = known.map_or(Ok(true), |known| verify(known.label, known.cursor.place, &reply));
+        let mut fit = Fit::Continues;
+        if let (Some(Known { label, cursor }), Err(Fault::Lost { .. })) = (known, verified) {
+            // Only the rows up to the last observable one matter. If this look can't tell, the running member decides.
+            reply = self.visitor.look(cursor.observable.position).await?;
+            verified = verify(label, cursor.observable, &reply);
+            if verified == Ok(true) {
+                fit = Fit::Diverged;
+            }
+        }
         let head = &reply.head;
         let label = usable_label(head)?;
         if self.is_forced && label.reopening == self.reopening {
             warn!("began a new lineage with what the database has: remove --force-new-cluster before the next start");
             self.is_forced = false;
         }
-        let loss = match known.map(|known| (known.label, verify(known.label, known.place, &reply))) {
-            // Not even a restored cluster replaces the cache: nothing shows that it was restored from this data.
-            Some((own, _)) if own.cluster_id != label.cluster_id => {
-                return Err(JournalError::Foreign { cache: own.cluster_id, journal: label.cluster_id });
-            }
-            Some((_, Err(fault @ Fault::Lost { .. }))) => {
+        // Not even a restored cluster replaces the cache: nothing shows that it was restored from this data.
+        if let Some(known) = known.filter(|known| known.label.cluster_id != label.cluster_id) {
+            return Err(JournalError::Foreign { cache: known.label.cluster_id, journal: label.cluster_id });
+        }
+        let loss = match verified {
+            Err(fault @ Fault::Lost { .. }) => {
                 within(limit, database.mark_lost(head.label.clone())).await?;
                 Some(fault)
             }
             _ => head.is_lost.then_some(Fault::MarkedLost),
         };
+        // A cache of an earlier generation is still good if the journal has all of its rows.
+        if let (Some(known), Err(Fault::Replaced(_))) = (known, verified)
+            && verify(label, known.cursor.place, &reply) != Ok(true)
+        {
+            fit = Fit::Outdated;
+        }
         if !self.is_forced {
-            return loss.map_or(Ok(Some((label, reply))), |fault| Err(fault.into()));
+            return loss.map_or(Ok(Some((label, reply.head, fit))), |fault| Err(fault.into()));
         }
         if loss.is_none() && self.others_run(&reply).await? {
             warn!("ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag");

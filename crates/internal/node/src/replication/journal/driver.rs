@@ -57,6 +57,17 @@ pub(super) fn own_entry(op: Op) -> Bytes {
     log_entry::encode(NOBODY, &LogEntry { by_member: true, op: Some(op), ..LogEntry::default() })
 }
 
+/// Returns true if an entry changes nothing that a client relies on.
+fn is_bookkeeping(entry: &Bytes) -> bool {
+    let entry = log_entry::split(entry.clone()).and_then(|(_, body)| log_entry::decode(body));
+    match entry.ok().and_then(|entry| entry.op) {
+        Some(Op::Member(_) | Op::ClockJump(_)) => true,
+        // Without a checkpoint, a lease only lasts longer. But 0 resets a checkpoint, and is part of a renewal.
+        Some(Op::LeaseCheckpoint(request)) => request.checkpoints.iter().all(|lease| lease.remaining_ttl != 0),
+        _ => false,
+    }
+}
+
 /// Prepares replication through a journal.
 pub(crate) fn join(parts: Parts, origin: Origin) -> Replication {
     let local = parts.local.clone();
@@ -69,6 +80,7 @@ pub(crate) fn join(parts: Parts, origin: Origin) -> Replication {
         member: local.id(),
         election_timeout: settings.election_timeout,
         heartbeat: settings.heartbeat_interval,
+        is_bookkeeping,
     };
     let mut protocol = Protocol::new(options, origin.label, cursor);
     if index == 0 && origin.has_snapshot {
@@ -372,10 +384,13 @@ impl Driver {
 
     /// Passes the entries of a row to the applier, followed by one that records the cursor.
     fn commit(&mut self, row: stentor_journal::Committed) {
-        let Cursor { place: Place { position, checksum }, term, leader, bytes } = row.cursor;
+        let Cursor { place: Place { position, checksum }, observable, term, leader, bytes } = row.cursor;
+        let Place { position: observable_position, checksum: observable_checksum } = observable;
+        let cursor =
+            JournalCursor { position, checksum, term, leader, bytes, observable_position, observable_checksum };
         // The store writes the cursor in the same batch as the row, so after any crash it says which rows the cache
         // has.
-        let end = own_entry(Op::JournalCursor(JournalCursor { position, checksum, term, leader, bytes }));
+        let end = own_entry(Op::JournalCursor(cursor));
         let committed = |(data, index)| Committed {
             position: LogPosition { term, index },
             context: Bytes::new(),

@@ -33,9 +33,10 @@ pub enum JournalError {
         /// Id of the journal's cluster.
         journal: u64,
     },
-    /// The journal was restored, or a loss was accepted, while this member ran. It must be started again.
-    #[error("the journal was replaced by another one: this member must start again")]
-    Replaced,
+    /// The journal no longer continues the cache of a running member, but no loss was found. A new start decides what
+    /// becomes of the cache.
+    #[error("{0}: this member must start again")]
+    Replaced(#[source] Fault),
     /// The store is that of a member with Raft, or a restored one.
     #[error("the data directory has a store that is no cache of a journal: use another directory")]
     NotACache,
@@ -65,7 +66,7 @@ pub enum JournalError {
 impl From<Fault> for JournalError {
     fn from(fault: Fault) -> JournalError {
         match fault {
-            Fault::Replaced(_) => JournalError::Replaced,
+            Fault::Replaced(_) | Fault::Diverged => JournalError::Replaced(fault),
             Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
             Fault::DamagedHead | Fault::DamagedRow { .. } | Fault::TooNew { .. } => JournalError::Unreadable(fault),
         }

@@ -87,11 +87,12 @@ struct Loaded {
 
 /// Converts the record of a store, which is missing before the first row.
 fn cursor_of(record: Option<JournalCursor>) -> Cursor {
-    record.map_or_else(Cursor::default, |JournalCursor { position, checksum, term, leader, bytes }| Cursor {
-        place: Place { position, checksum },
-        term,
-        leader,
-        bytes,
+    record.map_or_else(Cursor::default, |record| Cursor {
+        place: Place { position: record.position, checksum: record.checksum },
+        observable: Place { position: record.observable_position, checksum: record.observable_checksum },
+        term: record.term,
+        leader: record.leader,
+        bytes: record.bytes,
     })
 }
 
