@@ -113,19 +113,3 @@ start_source() {
     fi
     start_etcd ip netns exec source
 }
-
-stop_source() {
-    stop "$etcd"
-}
-
-start_relay() {
-    start stentor relay --source http://10.0.0.1:2379 --data-dir "$(mktemp -d "$tmp/relay.XXXX")" \
-        --listen-client-urls http://10.0.0.9:2379 --advertise-client-urls http://10.0.0.9:2379
-    ready
-}
-
-# Leaves a client at the source.
-hold_lock() {
-    start etcdctl --endpoints 10.0.0.1:2379 lock /jobs
-    poll 30 grep /jobs/ "$output"
-}

@@ -44,8 +44,6 @@ use self::data::Memory;
 pub(crate) use self::error::Failure;
 pub use self::error::{Error, ErrorKind};
 use crate::config::Config;
-#[cfg(feature = "rocksdb")]
-use crate::data_dir::Temporary;
 use crate::relay;
 
 /// The endpoint that clients in this process show in their errors. It is never resolved.
@@ -88,11 +86,7 @@ pub(crate) struct Host {
     stop: CancellationToken,
     /// If set, running calls get no time to finish.
     is_hurried: AtomicBool,
-    /// Set once a run has served clients.
-    has_served: AtomicBool,
-    /// True if the member couldn't use the database of its journal when its last run ended.
-    lacks_database: AtomicBool,
-    /// Number of damaged caches of a journal that were emptied.
+    /// Number of damaged caches of a journal that were replaced.
     replaced_caches: AtomicUsize,
     state: watch::Sender<Lifecycle>,
     /// The port for clients in this process.
@@ -294,24 +288,8 @@ impl Host {
     }
 }
 
-/// Provides the place for the member's data, and runs it there.
+/// Runs the member, and names its cache in a failure that concerns it.
 fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
-    #[cfg(feature = "rocksdb")]
-    if let Some(journal) = config.journal.as_ref().filter(|_| config.has_temporary_cache()) {
-        let temporary = Temporary::open(&config.data_dir, &journal.key())?;
-        let path = temporary.path.clone();
-        let ended = keep_running(Config { data_dir: path.clone(), wal_dir: path.clone(), ..config }, host, threads);
-        let is_needed = match host.has_served.load(Ordering::Relaxed) {
-            true => ended.as_ref().is_err_and(Failure::is_loss) || host.lacks_database.load(Ordering::Relaxed),
-            false => temporary.is_inherited,
-        };
-        if is_needed {
-            temporary.keep();
-        } else {
-            temporary.remove();
-        }
-        return ended.map_err(|failure| failure.with_cache(is_needed.then_some(&path)));
-    }
     let cache = (!config.node.is_in_memory).then(|| config.data_dir.clone());
     keep_running(config, host, threads).map_err(|failure| failure.with_cache(cache.as_deref()))
 }
@@ -337,7 +315,7 @@ fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(),
                 }
             }
             None if failure.is_damage() => damage = Some(failure),
-            None if matches!(failure.of_journal(), Some(JournalError::Replaced)) => {
+            None if matches!(failure.of_journal(), Some(JournalError::Replaced(_))) => {
                 warn!(error = %failure, "starting again");
             }
             None => return Err(failure),

@@ -9,6 +9,7 @@ use stentor_harness::database::{Replication, Service, Tables};
 use stentor_harness::in_process::{Disks, Setup, TestCluster};
 use stentor_journal::ErrorKind;
 use stentor_node::Halt;
+use stentor_node::journal::JournalError;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -41,7 +42,7 @@ use crate::watch::client::{Watching, everything, from, with_notes};
 const MEMBERS: [usize; 3] = [1, 2, 3];
 
 async fn start(flags: &[&str]) -> (TestCluster, Service) {
-    let database = Service::new();
+    let database = Service::with_journal();
     (TestCluster::start_on_journal(&database, 3, flags).await, database)
 }
 
@@ -275,8 +276,44 @@ async fn a_loss_stops_all_members_until_it_is_accepted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
+    let (mut cluster, database) = start(&[]).await;
+    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
+    let revision = cluster.put(1, "k", "kept").await.unwrap();
+    database.set_replication(Replication::Lagging);
+    // The leader checkpoints the lease, and a member departs.
+    sleep(Duration::from_secs(70)).await;
+    cluster.stop(3).await;
+    sleep(Duration::from_secs(2)).await;
+    database.fail_over();
+    for member in [1, 2] {
+        let halt = timeout(TIMEOUT, cluster.member(member).node.writes.failed()).await.unwrap();
+        assert!(matches!(halt, Halt::Journal(JournalError::Replaced(_))), "{halt}");
+        cluster.stop(member).await;
+    }
+    for member in MEMBERS {
+        cluster.restart(member).await;
+    }
+    assert_eq!(cluster.put(3, "k", "next").await.unwrap(), revision + 1);
+    cluster.converge().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_renewal_of_a_checkpointed_lease_is_a_loss() {
+    let (cluster, database) = start(&[]).await;
+    leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
+    sleep(Duration::from_secs(70)).await;
+    database.set_replication(Replication::Lagging);
+    assert_eq!(keep_alive(&cluster, 1, 7).await, 600);
+    let leader = cluster.until_leader(&MEMBERS).await;
+    database.fail_over();
+    let halt = timeout(TIMEOUT, cluster.member(leader).node.writes.failed()).await.unwrap();
+    assert!(matches!(halt, Halt::Journal(JournalError::Lost(_))), "{halt}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_loss_is_found_after_its_rows_were_trimmed() {
-    let database = Service::new();
+    let database = Service::with_journal();
     let disks = Disks::new();
     let mut cluster = TestCluster::start_on_journal(&database, 1, &["--snapshot-count=10"]).await;
     let mut config = Config::from_flags(&[]).unwrap();
@@ -311,10 +348,12 @@ async fn members_leave_an_emptied_database_alone_until_it_is_restored() {
     let revision = cluster.put(1, "k", "v").await.unwrap();
     let dump = database.backup();
     database.restore(Tables::default());
-    let mut config = Config::from_flags(&["--force-new-cluster"]).unwrap();
-    config.use_database(database.connect());
-    let environment = Setup::new(&[]).with_seed(101).environment();
-    assert!(timeout(TIMEOUT, Instance::start(&Disks::new(), &config, environment, None, &|it| it)).await.is_err());
+    for flags in [&[][..], &["--force-new-cluster"]] {
+        let mut config = Config::from_flags(flags).unwrap();
+        config.use_database(database.connect());
+        let environment = Setup::new(&[]).with_seed(101).environment();
+        assert!(timeout(TIMEOUT, Instance::start(&Disks::new(), &config, environment, None, &|it| it)).await.is_err());
+    }
     assert!(database.with_tables(|tables| tables.head.is_none() && tables.present.is_empty()));
     assert!(cluster.http(2, "/readyz").await.contains("has no journal"));
 
@@ -429,7 +468,7 @@ async fn our_client_leaves_a_member_without_a_database_within_seconds_and_resume
 
 #[tokio::test(start_paused = true)]
 async fn a_start_waits_for_the_database_unless_that_refuses_it() {
-    let database = Service::new();
+    let database = Service::with_journal();
     let disks = Disks::new();
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());

@@ -1,8 +1,5 @@
 //! The binary on PostgreSQL: its start, its cache, and the commands `stentor journal`.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-
 use stentor_harness::process::{Postgres, READY, Server, ctl_command, free_port, to_text};
 use stentor_harness::programs;
 
@@ -10,22 +7,16 @@ use super::systemd::{spawn_as_service, wait_for};
 use super::{http_get, kv, output, refusal, start, stop, unstarted};
 use crate::harness::{get, put, revision};
 
-const WAITING: &str = "waiting for the journal to be restored";
+const WAITING: &str = "waiting for the journal";
 
 fn postgres() -> Option<Postgres> {
     Some(Postgres::start(&programs::postgresql_or_skip()?, &[]).unwrap())
 }
 
-/// Returns a member whose cache is a temporary directory in `tmp`.
-fn member(url: &str, tmp: &Path, flags: &[&str]) -> Server {
-    let mut server = unstarted(&[&["--data-dir="], flags].concat());
+fn member(url: &str, flags: &[&str]) -> Server {
+    let mut server = unstarted(flags);
     server.set_variable("STENTOR_JOURNAL", Some(url));
-    server.set_variable("TMPDIR", tmp.to_str());
     server
-}
-
-fn caches(tmp: &Path) -> Vec<PathBuf> {
-    fs::read_dir(tmp).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 /// Runs `stentor journal`. Returns its output, which is an error if it has failed.
@@ -54,16 +45,15 @@ async fn replace(server: &Server, old: Option<&str>, new: &str) -> i64 {
 }
 
 #[tokio::test]
-async fn a_member_waits_for_its_database_and_leaves_nothing_behind() {
-    let tmp = tempfile::tempdir().unwrap();
+async fn a_member_waits_for_its_database_and_hides_its_password() {
     let url = format!("postgres://u:hunter2@127.0.0.1:{}/d", free_port());
-    let mut server = member(&url, tmp.path(), &["--experimental-wait-cluster-ready-timeout=10ms", "--log-level=debug"]);
+    let mut server = member(&url, &["--experimental-wait-cluster-ready-timeout=10ms", "--log-level=debug"]);
     wait_for(&spawn_as_service(&mut server), "READY=1");
     server.wait_for_log("the database is unreachable").unwrap();
     assert!(http_get(server.port, "/livez").starts_with("HTTP/1.1 200"));
     assert!(http_get(server.port, "/readyz").contains("has not read its journal"));
     stop(&mut server).await;
-    assert_eq!((caches(tmp.path()), server.logged(READY)), (Vec::new(), 0));
+    assert_eq!(server.logged(READY), 0);
 
     let checked = server.command().arg("--check-config").output().unwrap();
     let shown = to_text(&checked.stdout) + &to_text(&checked.stderr) + &server.log();
@@ -75,7 +65,7 @@ async fn a_member_waits_for_its_database_and_leaves_nothing_behind() {
 
 #[tokio::test]
 async fn a_store_moves_from_raft_to_postgresql_and_back() {
-    let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let Some(postgres) = postgres() else { return };
     let url = postgres.url();
     let mut raft = start(&[]);
     replace(&raft, None, "raft").await;
@@ -84,14 +74,14 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
     stop(&mut raft).await;
 
     for (directory, advice) in [(raft.data_dir(), "remove --journal"), (prepared.clone().into(), "journal restore")] {
-        let mut wrong = member(&url, tmp.path(), &["--data-dir", directory.to_str().unwrap()]);
+        let mut wrong = member(&url, &["--data-dir", directory.to_str().unwrap()]);
         assert!(refusal(&mut wrong).await.to_string().contains(advice), "{}", wrong.log());
     }
     let restore = |name: &str| journal(&url, &["restore", "--data-dir", &prepared, "--journal-cluster", name]);
     restore("moved").unwrap();
     assert!(restore("again").unwrap_err().contains("empty"));
 
-    let mut moved = member(&url, tmp.path(), &["--journal-cluster=moved", "--data-dir", &prepared]);
+    let mut moved = member(&url, &["--journal-cluster=moved", "--data-dir", &prepared]);
     moved.restart().unwrap();
     assert!(replace(&moved, Some("raft"), "journal").await > on_raft);
     moved.restart().unwrap();
@@ -108,13 +98,15 @@ async fn a_store_moves_from_raft_to_postgresql_and_back() {
 
 #[tokio::test]
 async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
-    let (Some(postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
+    let Some(postgres) = postgres() else { return };
     let url = postgres.url();
-    let mut server = member(&url, tmp.path(), &[]);
+    journal(&url, &["create"]).unwrap();
+    let mut server = member(&url, &[]);
     server.restart().unwrap();
     let before = replace(&server, None, "v").await;
-    let other = stentor_server::Server::builder().journal(&url).in_memory().flags(["--journal-cluster=other"]);
-    let other = other.start().await.unwrap();
+    let other = || stentor_server::Server::builder().journal(&url).in_memory().flags(["--journal-cluster=other"]);
+    assert!(other().create_journal().await.unwrap());
+    let other = other().start().await.unwrap();
     assert!(other.client().get("k").await.unwrap().is_none());
 
     let delete = |flags: &[&str]| journal(&url, &[&["delete", "--journal-cluster=other"], flags].concat());
@@ -125,35 +117,56 @@ async fn clusters_are_deleted_one_by_one_and_restored_from_a_cache() {
     let listed = journal(&url, &["list"]).unwrap();
     assert!(listed.contains("default") && !listed.contains("other"), "{listed}");
 
-    postgres.sql("DELETE FROM stentor_heads; DELETE FROM stentor_rows").unwrap();
+    postgres.sql("DELETE FROM stentor_heads").unwrap();
     server.wait_for_log(WAITING).unwrap();
+    assert!(journal(&url, &["create"]).unwrap_err().contains("only parts"));
     stop(&mut server).await;
-    let cache = caches(tmp.path()).remove(0).to_str().unwrap().to_owned();
-    assert!(server.log().contains(&cache), "{}", server.log());
+    let cache = server.data_dir().to_str().unwrap().to_owned();
     journal(&url, &["delete", "--journal-cluster=default", "--force"]).unwrap();
     journal(&url, &["restore", "--data-dir", &cache]).unwrap();
+    // The member can't know that this cluster has its data.
+    assert!(refusal(&mut server).await.to_string().contains("use an empty --data-dir"), "{}", server.log());
+    server.set_data_dir(server.path("empty"));
     server.restart().unwrap();
     assert!(replace(&server, Some("v"), "w").await > before + 1);
-    stop(&mut server).await;
-    assert!(caches(tmp.path()).is_empty());
+}
+
+#[tokio::test]
+async fn a_member_waits_until_one_of_several_commands_has_created_its_cluster() {
+    let Some(postgres) = postgres() else { return };
+    let url = postgres.url();
+    let mut server = member(&url, &[]);
+    server.spawn().unwrap();
+    server.wait_for_log("stentor journal create").unwrap();
+
+    let create = || journal(&url, &["create"]).unwrap();
+    let outputs = std::thread::scope(|scope| [create; 3].map(|it| scope.spawn(it)).map(|it| it.join().unwrap()));
+    assert_eq!(outputs.iter().filter(|output| output.contains("Created")).count(), 1, "{outputs:?}");
+    server.wait_for_log(READY).unwrap();
+    replace(&server, None, "kept").await;
+    assert!(create().contains("already exists"));
+    replace(&server, Some("kept"), "next").await;
 }
 
 #[tokio::test]
 async fn members_wait_for_a_dump_to_be_restored() {
-    let (Some(mut postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
-    let mut old = member(&postgres.url(), tmp.path(), &[]);
+    let Some(mut postgres) = postgres() else { return };
+    journal(&postgres.url(), &["create"]).unwrap();
+    let mut old = member(&postgres.url(), &[]);
     old.restart().unwrap();
     let before = replace(&old, None, "dumped").await;
     old.kill();
     postgres.primary().run("pg_dump", &["--format=custom", "--file=dump"]).unwrap();
     postgres.sql("DROP OWNED BY stentor").unwrap();
 
-    // The first one finds the cache that was left behind, and the second one finds the first.
+    // The member without a cache comes first, and nothing tells it that the cluster has existed.
+    let mut new = member(&postgres.url(), &[]);
+    new.spawn().unwrap();
+    new.wait_for_log(WAITING).unwrap();
+    assert!(http_get(new.port, "/readyz").contains("has not read its journal"));
     old.spawn().unwrap();
     old.wait_for_log(WAITING).unwrap();
-    let mut new = member(&postgres.url(), tmp.path(), &[]);
-    new.spawn().unwrap();
-    new.wait_for_log("another member has its data").unwrap();
+    assert!(!old.log().contains("journal create"), "{}", old.log());
 
     postgres.primary().run("pg_restore", &["dump"]).unwrap();
     old.wait_for_log(READY).unwrap();
@@ -162,17 +175,73 @@ async fn members_wait_for_a_dump_to_be_restored() {
 }
 
 #[tokio::test]
-async fn the_cache_of_a_killed_member_shows_a_loss_and_has_the_lost_write() {
-    let (Some(mut postgres), tmp) = (postgres(), tempfile::tempdir().unwrap()) else { return };
-    let mut server = member(&postgres.url(), tmp.path(), &[]);
+async fn the_default_cache_shows_a_loss_at_another_host_and_has_the_lost_write() {
+    let Some(programs) = programs::postgresql_or_skip() else { return };
+    let mut postgres = Postgres::start_with_standby(&programs, &[]).unwrap();
+    let [primary, standby] =
+        [postgres.primary().address(), postgres.standby().address()].map(|it| Postgres::url_of(&[it]));
+    journal(&primary, &["create"]).unwrap();
+    let mut server = member(&primary, &["--data-dir="]);
+    let directory = server.path("").to_str().unwrap().to_owned();
+    server.wrapper = ["sh", "-c", r#"cd "$0" && exec "$@""#, &directory].map(String::from).into();
     server.restart().unwrap();
-    postgres.primary().run("pg_dump", &["--format=custom", "--file=dump"]).unwrap();
+    postgres.set_synchronous(false).unwrap();
+    postgres.cut_replication().unwrap();
     replace(&server, None, "lost").await;
     server.kill();
-    postgres.primary().run("pg_restore", &["--clean", "dump"]).unwrap();
+    postgres.primary().kill();
+    postgres.promote().unwrap();
+    postgres.set_synchronous(false).unwrap();
 
+    server.set_variable("STENTOR_JOURNAL", Some(&standby));
     assert!(refusal(&mut server).await.to_string().contains("lost acknowledged writes"), "{}", server.log());
-    let cache = caches(tmp.path()).remove(0);
-    let restore = ["restore", "--journal-cluster=recovered", "--data-dir", cache.to_str().unwrap()];
-    assert!(journal(&postgres.url(), &restore).unwrap().contains("with 1 keys"));
+    let restore = ["restore", "--journal-cluster=recovered", "--data-dir", &format!("{directory}/default.etcd")];
+    assert!(journal(&standby, &restore).unwrap().contains("with 1 keys"));
+}
+
+#[tokio::test]
+async fn a_member_returns_from_a_copy_of_the_database_without_stopping_the_others() {
+    let (Some(mut postgres), Some(mut copy)) = (postgres(), postgres()) else { return };
+    journal(&postgres.url(), &["create"]).unwrap();
+    let mut staying = member(&postgres.url(), &[]);
+    let mut rehearsing = member(&postgres.url(), &[]);
+    staying.restart().unwrap();
+    rehearsing.restart().unwrap();
+    let before = replace(&rehearsing, None, "copied").await;
+    stop(&mut rehearsing).await;
+    let dump = postgres.primary().run("pg_dump", &[]).unwrap();
+    copy.primary().write_file("dump", &dump).unwrap();
+    copy.primary().run("psql", &["--set=ON_ERROR_STOP=1", "--file=data/dump"]).unwrap();
+
+    rehearsing.set_variable("STENTOR_JOURNAL", Some(&copy.url()));
+    rehearsing.restart().unwrap();
+    stop(&mut rehearsing).await;
+    replace(&staying, Some("copied"), "meanwhile").await;
+    rehearsing.set_variable("STENTOR_JOURNAL", Some(&postgres.url()));
+    rehearsing.restart().unwrap();
+    assert_eq!(replace(&rehearsing, Some("meanwhile"), "back").await, before + 2);
+    assert_eq!(replace(&staying, Some("back"), "on").await, before + 3);
+}
+
+#[tokio::test]
+async fn a_running_member_continues_after_a_failover_that_has_dropped_only_bookkeeping() {
+    let Some(programs) = programs::postgresql_or_skip() else { return };
+    let mut postgres = Postgres::start_with_standby(&programs, &[]).unwrap();
+    journal(&postgres.url(), &["create"]).unwrap();
+    let mut first = member(&postgres.url(), &[]);
+    first.restart().unwrap();
+    let before = replace(&first, None, "kept").await;
+    postgres.set_synchronous(false).unwrap();
+    postgres.cut_replication().unwrap();
+    // The standby never learns that this member has arrived.
+    let mut second = member(&postgres.url(), &[]);
+    second.restart().unwrap();
+    first.kill();
+    postgres.primary().kill();
+    postgres.promote().unwrap();
+    postgres.set_synchronous(false).unwrap();
+
+    second.wait_for_log("replacing the cache").unwrap();
+    first.restart().unwrap();
+    assert_eq!(replace(&first, Some("kept"), "next").await, before + 1);
 }

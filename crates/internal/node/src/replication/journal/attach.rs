@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use stentor_journal::{
-    Batch, Database, DatabaseError, ErrorKind, Exchange, Fault, Label, Place, Reply, Summary, verify,
+    Batch, Cursor, Database, DatabaseError, ErrorKind, Exchange, Fault, Head, Label, Place, Reply, Summary, verify,
 };
 use stentor_mvcc::LogPosition;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
 use stentor_state::Store;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::driver::own_entry;
 use super::error::{Outage, call_time, within};
@@ -22,6 +22,10 @@ use crate::environment::Environment;
 use crate::settings::Settings;
 use crate::start::{Opened, StartError, open_store};
 use crate::storage::Storage;
+
+/// Advice for a member without a cache, which can't tell a new cluster from one whose database is being restored.
+const HOW_TO_CREATE: &str = "Only if this cluster has never existed, create it: run `stentor journal create` with this \
+                             member's --journal and --journal-cluster";
 
 /// A cache that fits its journal. Pass it to [`Node::start_on_journal`](crate::Node::start_on_journal).
 pub struct Attached {
@@ -40,12 +44,22 @@ pub(crate) struct Origin {
 #[derive(Clone, Copy)]
 struct Known {
     label: Label,
-    place: Place,
+    cursor: Cursor,
 }
 
-/// Opens a cache, and compares it with the journal in `database`. Creates the journal if nothing suggests that there
-/// was one. Empties the cache if the journal was restored, or if its loss was accepted.
-/// Doesn't use [`Storage::log`].
+/// How a cache relates to a journal that has lost nothing, or whose loss was accepted.
+#[derive(Clone, Copy, PartialEq)]
+enum Fit {
+    /// The member continues with the cache.
+    Continues,
+    /// The journal lacks rows of the cache, but none that clients could observe.
+    Diverged,
+    /// The cache may have writes whose loss was accepted.
+    Outdated,
+}
+
+/// Opens a cache, and compares it with the journal in `database`. Empties the cache if it differs from the journal only
+/// in the members' bookkeeping, or if a loss was accepted. Doesn't use [`Storage::log`].
 ///
 /// Waits as long as the database fails in a way that may pass, or lacks the journal. Cancel safe.
 ///
@@ -71,7 +85,7 @@ pub fn attach<'a>(
             reopening: (environment.random)().max(1),
         };
         let mut outage = Outage::default();
-        let (label, reply) = loop {
+        let (label, head, fit) = loop {
             match examiner.examine(known).await {
                 Ok(Some(found)) => break found,
                 Ok(None) => {}
@@ -83,11 +97,6 @@ pub fn attach<'a>(
             }
         };
         outage.end();
-        // A cache of an earlier generation is still good if the journal has all of its rows.
-        let is_outdated = known.is_some_and(|known| {
-            known.label.cluster_id != label.cluster_id
-                || (known.label.generation != label.generation && verify(label, known.place, &reply) != Ok(true))
-        });
         let identity = Identity {
             cluster_id: label.cluster_id,
             // Two processes must never share an id, even if one has a copy of the other's cache.
@@ -95,13 +104,16 @@ pub fn attach<'a>(
             // Compacted history is kept under this id.
             log_id: stored
                 .and_then(|stored| stored.log_id)
-                .filter(|_| !is_outdated)
+                .filter(|_| fit != Fit::Outdated)
                 .or_else(|| Some((environment.random)())),
             journal_generation: label.generation,
             ..Identity::default()
         };
-        if is_outdated {
-            warn!("the journal was restored, or a loss was accepted: replacing the cache");
+        if fit != Fit::Continues {
+            match fit {
+                Fit::Diverged => warn!("{}: replacing the cache", Fault::Diverged),
+                _ => warn!("a loss was accepted: replacing the cache"),
+            }
             store = open_store(received.begin()?, settings, environment)?;
             store.set_identity(&identity)?;
             received.complete()?;
@@ -110,7 +122,7 @@ pub fn attach<'a>(
             store.set_identity(&identity)?;
         }
         let opened = Opened { store, identity, received, archive };
-        Ok(Attached { opened, origin: Origin { database, label, has_snapshot: reply.head.snapshot.is_some() } })
+        Ok(Attached { opened, origin: Origin { database, label, has_snapshot: head.snapshot.is_some() } })
     })
 }
 
@@ -123,7 +135,7 @@ fn known_by(store: &Store, identity: Option<Identity>) -> Result<Option<Known>, 
         None if is_empty => Ok(None),
         Some(Identity { cluster_id, journal_generation: generation @ 1.., .. }) => {
             let label = Label { cluster_id, generation, ..Label::default() };
-            Ok((!is_empty).then(|| Known { label, place: cursor_of(view.journal_cursor()).place }))
+            Ok((!is_empty).then(|| Known { label, cursor: cursor_of(view.journal_cursor()) }))
         }
         _ => Err(JournalError::NotACache),
     }
@@ -136,6 +148,16 @@ fn new_label(environment: &Environment) -> Label {
         generation: (environment.wall_unix_ms)().max(1),
         ..Label::default()
     }
+}
+
+/// Returns the label of a journal that members can start on.
+fn usable_label(head: &Head) -> Result<Label, JournalError> {
+    let label = Label::from_bytes(&head.label)?;
+    if label.is_restored && head.snapshot.is_none() {
+        let cause = "`stentor journal restore` hasn't finished; repeat it if it was interrupted";
+        return Err(DatabaseError::new(ErrorKind::Incomplete, cause).into());
+    }
+    Ok(label)
 }
 
 /// Reads a journal without being a member. All attempts share one presence, so that failed ones leave no more behind.
@@ -178,43 +200,51 @@ struct Examiner<'a> {
 }
 
 impl Examiner<'_> {
-    /// Returns the label of the journal and the reply that has it, or `None` if the journal must be examined again.
-    async fn examine(&mut self, known: Option<Known>) -> Result<Option<(Label, Reply)>, JournalError> {
+    /// Returns the label and the head of the journal, and how the cache fits. `None` asks for another examination.
+    async fn examine(&mut self, known: Option<Known>) -> Result<Option<(Label, Head, Fit)>, JournalError> {
         let Visitor { database, limit, .. } = self.visitor;
-        let reply = match self.visitor.look(known.map_or(0, |known| known.place.position)).await {
-            // An operator who accepts a loss expects the rest of the data to be there.
+        let mut reply = match self.visitor.look(known.map_or(0, |known| known.cursor.place.position)).await {
+            // A cache, or an operator who accepts a loss, shows that the cluster isn't new.
             Err(error) if error.kind == ErrorKind::Missing && known.is_none() && !self.is_forced => {
-                within(limit, database.create(new_label(self.environment).to_bytes())).await?;
-                info!("the database had no cluster of this name: created an empty one");
-                return Ok(None);
+                return Err(DatabaseError::new(error.kind, format!("{}. {HOW_TO_CREATE}", error.cause)).into());
             }
             reply => reply?,
         };
-        let head = &reply.head;
-        let label = Label::from_bytes(&head.label)?;
-        if label.is_restored && head.snapshot.is_none() {
-            let cause = "`stentor journal restore` hasn't finished; repeat it if it was interrupted";
-            return Err(DatabaseError::new(ErrorKind::Incomplete, cause).into());
+        let mut verified = known.map_or(Ok(true), |known| verify(known.label, known.cursor.place, &reply));
+        let mut fit = Fit::Continues;
+        if let (Some(Known { label, cursor }), Err(Fault::Lost { .. })) = (known, verified) {
+            // Only the rows up to the last observable one matter. If this look can't tell, the running member decides.
+            reply = self.visitor.look(cursor.observable.position).await?;
+            verified = verify(label, cursor.observable, &reply);
+            if verified == Ok(true) {
+                fit = Fit::Diverged;
+            }
         }
+        let head = &reply.head;
+        let label = usable_label(head)?;
         if self.is_forced && label.reopening == self.reopening {
             warn!("began a new lineage with what the database has: remove --force-new-cluster before the next start");
             self.is_forced = false;
         }
-        let loss = match known.map(|known| (known.label, verify(known.label, known.place, &reply))) {
-            // Otherwise the journal may have been created by a member that found the database empty.
-            Some((own, Err(Fault::Replaced(_))))
-                if own.cluster_id != label.cluster_id && !(label.is_restored && label.generation > own.generation) =>
-            {
-                return Err(JournalError::Foreign { cache: own.cluster_id, journal: label.cluster_id });
-            }
-            Some((_, Err(fault @ Fault::Lost { .. }))) => {
+        // Not even a restored cluster replaces the cache: nothing shows that it was restored from this data.
+        if let Some(known) = known.filter(|known| known.label.cluster_id != label.cluster_id) {
+            return Err(JournalError::Foreign { cache: known.label.cluster_id, journal: label.cluster_id });
+        }
+        let loss = match verified {
+            Err(fault @ Fault::Lost { .. }) => {
                 within(limit, database.mark_lost(head.label.clone())).await?;
                 Some(fault)
             }
             _ => head.is_lost.then_some(Fault::MarkedLost),
         };
+        // A cache of an earlier generation is still good if the journal has all of its rows.
+        if let (Some(known), Err(Fault::Replaced(_))) = (known, verified)
+            && verify(label, known.cursor.place, &reply) != Ok(true)
+        {
+            fit = Fit::Outdated;
+        }
         if !self.is_forced {
-            return loss.map_or(Ok(Some((label, reply))), |fault| Err(fault.into()));
+            return loss.map_or(Ok(Some((label, reply.head, fit))), |fault| Err(fault.into()));
         }
         if loss.is_none() && self.others_run(&reply).await? {
             warn!("ignoring --force-new-cluster, since other members run and none has found a loss: remove the flag");
@@ -249,6 +279,25 @@ impl Examiner<'_> {
     }
 }
 
+/// Creates an empty cluster, unless the database has this cluster already. Returns whether it did. Cancel safe.
+///
+/// # Errors
+/// Returns [`JournalError::Remains`] if only parts of the cluster exist, or an error of the database.
+pub async fn create(database: &dyn Database, environment: &Environment) -> Result<bool, JournalError> {
+    let label = new_label(environment);
+    let head = create_head(database, label, environment).await?;
+    Ok(usable_label(&head)? == label)
+}
+
+/// Creates a head unless there is one, and returns the head that the database has then.
+async fn create_head(database: &dyn Database, label: Label, environment: &Environment) -> Result<Head, JournalError> {
+    within(snapshots::CALL_TIME, database.create(label.to_bytes())).await?;
+    match Visitor::new(database, environment, snapshots::CALL_TIME).look(0).await {
+        Err(error) if error.kind == ErrorKind::Missing => Err(JournalError::Remains),
+        reply => Ok(reply?.head),
+    }
+}
+
 /// Creates a cluster whose first state is that of `store`, which isn't changed. It may be a restored store, a cache, or that
 /// of a stopped member with Raft. The cluster gets a new id and lineage, and its revisions are bumped unless the store was
 /// restored without that.
@@ -264,8 +313,7 @@ pub fn restore<'a>(
 ) -> BoxFuture<'a, Result<(), JournalError>> {
     Box::pin(async move {
         let label = Label { is_restored: true, ..new_label(environment) };
-        within(snapshots::CALL_TIME, database.create(label.to_bytes())).await?;
-        let head = Visitor::new(database, environment, snapshots::CALL_TIME).look(0).await?.head;
+        let head = create_head(database, label, environment).await?;
         if !Label::from_bytes(&head.label)?.is_restored || head.snapshot.is_some() {
             return Err(JournalError::Exists);
         }

@@ -22,11 +22,10 @@ pub enum JournalError {
          them, create a new cluster from the most recent cache with `stentor journal restore`"
     )]
     Lost(#[source] Fault),
-    /// The cache belongs to another cluster, which the journal isn't known to replace.
+    /// The cache belongs to another cluster.
     #[error(
         "the cache belongs to cluster {cache:x}, but the database has cluster {journal:x}: check --journal and \
-         --journal-cluster. If the database was emptied by accident, the cache may be the last copy of the data. \
-         Otherwise, delete it"
+         --journal-cluster. To join that cluster, as after `stentor journal restore`, use an empty --data-dir"
     )]
     Foreign {
         /// Id of the cache's cluster.
@@ -34,15 +33,22 @@ pub enum JournalError {
         /// Id of the journal's cluster.
         journal: u64,
     },
-    /// The journal was restored, or a loss was accepted, while this member ran. It must be started again.
-    #[error("the journal was replaced by another one: this member must start again")]
-    Replaced,
+    /// The journal no longer continues the cache of a running member, but no loss was found. A new start decides what
+    /// becomes of the cache.
+    #[error("{0}: this member must start again")]
+    Replaced(#[source] Fault),
     /// The store is that of a member with Raft, or a restored one.
     #[error("the data directory has a store that is no cache of a journal: use another directory")]
     NotACache,
     /// A restore has found a cluster under its name.
     #[error("the database already has a cluster of this name: choose another one, or delete that cluster first")]
     Exists,
+    /// The database has parts of a cluster, but not its head.
+    #[error(
+        "the database has only parts of a cluster of this name, and nothing was created: see `The journal is missing` in \
+         docs/guides/postgresql.md"
+    )]
+    Remains,
     /// The head or a row can't be read.
     #[error(
         "{0}. Use the newest version of Stentor that has run on this journal. If this is that version, save a snapshot \
@@ -60,7 +66,7 @@ pub enum JournalError {
 impl From<Fault> for JournalError {
     fn from(fault: Fault) -> JournalError {
         match fault {
-            Fault::Replaced(_) => JournalError::Replaced,
+            Fault::Replaced(_) | Fault::Diverged => JournalError::Replaced(fault),
             Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
             Fault::DamagedHead | Fault::DamagedRow { .. } | Fault::TooNew { .. } => JournalError::Unreadable(fault),
         }
@@ -111,11 +117,7 @@ impl Outage {
             failures.kinds.push(error.kind);
             failures.logged = now;
             if matches!(error.kind, ErrorKind::Missing | ErrorKind::Incomplete) {
-                warn!(
-                    %error,
-                    "waiting for the journal to be restored, instead of creating an empty one. If no restore is coming, \
-                     see `The journal is missing` in docs/guides/postgresql.md"
-                );
+                warn!(%error, "waiting for the journal: see `The journal is missing` in docs/guides/postgresql.md");
             } else {
                 warn!(%error, "can't use the database: retrying until it works");
             }
