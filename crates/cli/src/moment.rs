@@ -20,7 +20,7 @@ A MOMENT is one of:
 
 /// Says why the revision of a time may be the wrong one.
 pub(crate) const UNRELIABLE: &str = "the revision of that time is uncertain, because the servers' clocks have jumped or \
-disagree, or because the store was restored or promoted since";
+disagree, or because the store was restored since";
 
 /// Warns if wrong clocks may have led to the wrong revision.
 pub(crate) fn warn_if_unreliable(found: Stamp) {

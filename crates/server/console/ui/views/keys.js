@@ -115,7 +115,7 @@ function TimeSlider({ history: { oldest, newest, nowMs }, at }) {
       at === uncertain &&
       html`<${Notice} tone="warning">
         Another revision may have been the newest at that time, because the servers' clocks have jumped or disagree, or
-        because the store was restored or promoted since.
+        because the store was restored since.
       <//>`
     }
     <${Problem} error=${error} />

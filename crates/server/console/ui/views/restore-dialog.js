@@ -19,7 +19,7 @@ const NAMED_WRITES = 3;
 
 const DOUBTS = {
   unreliable: `Another revision may have been the newest at that time, because the servers' clocks have jumped or
-    disagree, or because the store was restored or promoted since. Check the revision, and enter it under From.`,
+    disagree, or because the store was restored since. Check the revision, and enter it under From.`,
   empty: `The store was still empty at that time, so all of these keys would be deleted. Choose a later moment, or enter
     1 under From to delete them anyway.`,
 };
