@@ -243,7 +243,8 @@ fn every_port_of_members_and_relays_refuses_foreign_web_pages() {
         let flags = ["client-http", "metrics", "peer"].iter().zip(ports);
         server.flags.extend(flags.map(|(kind, port)| format!("--listen-{kind}-urls=http://127.0.0.1:{port}")));
         server.restart().unwrap();
-        for port in ports.into_iter().chain([server.port]) {
+        // A relay has no peer port.
+        for port in ports.into_iter().take(if is_relay { 2 } else { 3 }).chain([server.port]) {
             for (headers, status) in [
                 ("Host: 127.0.0.1\r\nOrigin: http://evil.example", "403"),
                 ("Host: 127.0.0.1\r\nSec-Fetch-Site: cross-site", "403"),

@@ -97,6 +97,10 @@ impl Target {
         }
     }
 
+    fn has_port(&self, port: Port) -> bool {
+        port != Port::Peer || self.server.source.is_none()
+    }
+
     fn proc(&self, name: &str) -> PathBuf {
         format!("/proc/{}/{name}", self.server.pid().unwrap()).into()
     }
@@ -113,8 +117,9 @@ impl Target {
     fn ports_with_room(&self) -> Vec<String> {
         let log = self.server.log();
         let is_full = |port| log.lines().any(|line| line.contains("connection limit reached") && line.contains(port));
-        let with_room = [r#""clients""#, r#""metrics""#, r#""members""#].into_iter().filter(|port| !is_full(*port));
-        with_room.map(|port| format!("{}: the port for {port} has room", self.name)).collect()
+        let ports = [(Port::Client, r#""clients""#), (Port::Metrics, r#""metrics""#), (Port::Peer, r#""members""#)];
+        let with_room = ports.into_iter().filter(|(port, name)| self.has_port(*port) && !is_full(*name));
+        with_room.map(|(_, port)| format!("{}: the port for {port} has room", self.name)).collect()
     }
 
     /// Checks the descriptors and the logs, and describes what the process has used.
@@ -193,7 +198,8 @@ async fn run(
     clients: &mut [Steady],
     root: &Token,
 ) -> Result<()> {
-    let calls = attack.calls(&root.0);
+    let mut calls = attack.calls(&root.0);
+    calls.retain(|call| attacked.has_port(call.entrance.port));
     let started = Instant::now();
     let mut tasks = JoinSet::new();
     let start = |call: &Call| Attacker::start(call.clone(), attacked.port(call.entrance.port), &mut tasks);

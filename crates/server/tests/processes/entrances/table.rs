@@ -20,7 +20,7 @@ const OTHERS: &str = "\
 | Server-Sent Events at `/watch` | head | buffer | – | turns | read | client | local |
 | console, metrics and health checks on the client port | head | buffer | – | small | log | client | local |
 | metrics port | head | buffer | – | small | log | metrics | local |
-| peer port | peer | peer | peer | peer | log | peer | local |
+| peer port | peer | peer | peer | peer | log | peer | – |
 ";
 
 /// Returns the cells of a method, without its name.

@@ -35,7 +35,7 @@ pub(super) async fn run(targets: Targets) -> Result<()> {
 }
 
 async fn forge(target: &Target) -> Result<()> {
-    let mut client = PeerClient::connect(target.peer_endpoint.clone()).await?;
+    let mut client = PeerClient::connect(target.peer_endpoint.clone().context("no peer port")?).await?;
     let cluster = client.members(MembersRequest {}).await?.into_inner();
     let status = Client::lazy(&target.endpoint)?.maintenance.status(StatusRequest {}).await?.into_inner();
     let others = cluster.members.iter().map(|member| member.id).filter(|id| *id != cluster.member_id);

@@ -60,7 +60,8 @@ pub(super) struct Targets {
 pub(super) struct Target {
     endpoint: String,
     tls_endpoint: String,
-    peer_endpoint: String,
+    /// `None` for a relay.
+    peer_endpoint: Option<String>,
     disk: Option<Arc<Disk>>,
 }
 
@@ -97,7 +98,7 @@ impl Target {
         Ok(Target {
             endpoint: member.endpoint.clone(),
             tls_endpoint: member.tls_endpoint.clone().context("no port for TLS")?,
-            peer_endpoint: member.peer_endpoint.clone(),
+            peer_endpoint: Some(member.peer_endpoint.clone()),
             disk: member.disk().ok().cloned(),
         })
     }
@@ -106,7 +107,7 @@ impl Target {
         Ok(Target {
             endpoint: relay.server.endpoint(),
             tls_endpoint: relay.tls_endpoint.clone().context("no port for TLS")?,
-            peer_endpoint: relay.server.peer.as_ref().context("no peer URL")?.listen_url.clone(),
+            peer_endpoint: None,
             disk: None,
         })
     }
