@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stentor_client::{Client, KeyRange};
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::database::{Replication, Service, Tables};
+use stentor_harness::database::{Fate, Replication, Service, Tables};
 use stentor_harness::in_process::{Disks, Setup, TestCluster};
 use stentor_journal::ErrorKind;
 use stentor_node::Halt;
@@ -280,8 +280,10 @@ async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
     let (mut cluster, database) = start(&[]).await;
     leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     let revision = cluster.put(1, "k", "kept").await.unwrap();
+    set_up(cluster.channel(1)).await;
     database.set_replication(Replication::Lagging);
-    // The leader checkpoints the lease, and a member departs.
+    // A client logs in, the leader checkpoints the lease, and a member departs.
+    log_in(cluster.channel(1), "root").await;
     sleep(Duration::from_secs(70)).await;
     cluster.stop(3).await;
     sleep(Duration::from_secs(2)).await;
@@ -294,8 +296,8 @@ async fn a_failover_that_drops_only_bookkeeping_is_no_loss() {
     for member in MEMBERS {
         cluster.restart(member).await;
     }
-    assert_eq!(cluster.put(3, "k", "next").await.unwrap(), revision + 1);
-    cluster.converge().await.unwrap();
+    let mut kv = KvClient::with_interceptor(cluster.channel(3), log_in(cluster.channel(3), "root").await);
+    assert_eq!(kv.put(put("k", "next")).await.unwrap().into_inner().header.unwrap().revision, revision + 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -340,6 +342,31 @@ async fn a_loss_is_found_after_its_rows_were_trimmed() {
     let halt = timeout(TIMEOUT, witness.member.node.writes.failed()).await.unwrap();
     assert!(matches!(halt, Halt::Journal(_)), "{halt}");
     assert!(database.with_tables(|tables| tables.head.as_ref().is_some_and(|head| head.is_lost)));
+}
+
+/// Neither is listed as a member until the lineage has begun, which needs the clocks of both.
+#[tokio::test(start_paused = true)]
+async fn members_of_a_restored_cluster_can_start_together() {
+    let old = Setup::new(&[]).start().await;
+    let saved = old.put("k", "saved").await;
+    let database = Service::new();
+    let environment = |seed| Setup::new(&[]).with_seed(seed).environment();
+    stentor_node::journal::restore(old.member.node.store(), &*database.connect(), &environment(100)).await.unwrap();
+    let start = async |seed| {
+        let connection = database.connect();
+        // Otherwise the first member would be ready before the second has begun.
+        let delay = Duration::from_millis(10);
+        connection.set_fates(move || Fate { there: delay, back: delay, mishap: None });
+        let mut config = Config::from_flags(&[]).unwrap();
+        config.use_database(connection);
+        let instance = Instance::start(&Disks::new(), &config, environment(seed), None, &|it| it).await.unwrap();
+        timeout(TIMEOUT, instance.member.node.leadership.caught_up()).await.unwrap().unwrap();
+        instance
+    };
+    for instance in futures::future::join_all([101, 102].map(start)).await {
+        let view = instance.member.node.view();
+        assert!(view.revision().get() > saved && view.keys() == 1);
+    }
 }
 
 #[tokio::test(start_paused = true)]

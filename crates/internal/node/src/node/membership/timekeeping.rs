@@ -1,6 +1,7 @@
 //! Keeps this member's [`Clock`](crate::clock::Clock) at the cluster time. The leader follows the median of the voters'
 //! system clocks, and the other members follow the leader.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -62,7 +63,11 @@ impl Membership {
     /// Sets the clock of a leader that doesn't know the cluster time, if enough members answer.
     async fn choose_time(&self, may_guess: bool) {
         let clock = &self.local.clock;
-        let mut probes: FuturesUnordered<_> = self.local.other_members().into_iter().map(|id| self.probe(id)).collect();
+        // On a journal, a running member counts for the median before it is listed. After a restore, nobody is listed until
+        // the clock is set, so asking only the listed members would wait forever.
+        let mut others = BTreeSet::from_iter(self.local.other_members().into_iter().chain(self.backend.timekeepers()));
+        others.remove(&self.local.id());
+        let mut probes: FuturesUnordered<_> = others.into_iter().map(|id| self.probe(id)).collect();
         let mut readings = Vec::new();
         while !self.median(&readings).is_some_and(Bounds::is_narrow)
             && let Some(reading) = probes.next().await

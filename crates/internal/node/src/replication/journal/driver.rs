@@ -17,7 +17,7 @@ use stentor_mvcc::LogPosition;
 use stentor_proto::log_entry::{self, ProposalId};
 use stentor_proto::peerpb::Vitals;
 use stentor_proto::storagepb::member_change::Change;
-use stentor_proto::storagepb::{JournalCursor, LogEntry, MemberChange, log_entry::Op};
+use stentor_proto::storagepb::{JournalCursor, LogEntry, MemberChange, auth_change, log_entry::Op};
 use stentor_raft::{Committed, Payload, RaftStatus, Role};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
@@ -62,6 +62,8 @@ fn is_bookkeeping(entry: &Bytes) -> bool {
     let entry = log_entry::split(entry.clone()).and_then(|(_, body)| log_entry::decode(body));
     match entry.ok().and_then(|entry| entry.op) {
         Some(Op::Member(_) | Op::ClockJump(_)) => true,
+        // A client whose token is unknown logs in again, as after any restart.
+        Some(Op::Auth(auth)) => matches!(auth.change, Some(auth_change::Change::Login(_))),
         // Without a checkpoint, a lease only lasts longer. But 0 resets a checkpoint, and is part of a renewal.
         Some(Op::LeaseCheckpoint(request)) => request.checkpoints.iter().all(|lease| lease.remaining_ttl != 0),
         _ => false,

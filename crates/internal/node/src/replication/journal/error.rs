@@ -19,7 +19,8 @@ pub enum JournalError {
     #[error(
         "the database has lost acknowledged writes, for example in a failover to an asynchronous standby, or because a \
          backup was restored ({0}). To continue without them, start one member once with --force-new-cluster. To keep \
-         them, create a new cluster from the most recent cache with `stentor journal restore`"
+         them, create a new cluster from the most recent cache with `stentor journal restore`. Don't use the cache of a \
+         member that has run on a copy of the database: its changes were never made here"
     )]
     Lost(#[source] Fault),
     /// The cache belongs to another cluster.
