@@ -13,7 +13,7 @@ use stentor_transport::tls_config::{Allowed, OwnCertificate, TlsConfig};
 
 use crate::config::cert_dir::{MEMBER_NAME, is_certified};
 use crate::config::{Config, JournalConfig, LogOutput};
-use crate::data_dir::{Cache, Contents};
+use crate::data_dir::{Cache, Contents, CopyDir};
 use crate::process::{complain, print};
 use crate::relay;
 
@@ -136,8 +136,9 @@ fn data(config: &Config, warnings: &mut Vec<String>) -> Checked {
         warnings.push(format!("{} was not checked, because this user can't read it", config.data_dir.display()));
         return Ok(());
     }
-    match config.journal {
-        Some(_) => Cache::check(&config.data_dir)?,
+    match config.relay.as_ref().and_then(|relay| relay.directory.as_ref()) {
+        Some(directory) => CopyDir::check(directory)?,
+        None if config.journal.is_some() => Cache::check(&config.data_dir)?,
         None => drop(Contents::of(&config.data_dir, &config.wal_dir)?),
     }
     Ok(())

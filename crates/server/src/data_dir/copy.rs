@@ -25,13 +25,18 @@ pub(crate) struct CopyDir {
 }
 
 impl CopyDir {
+    /// Checks that a directory is new, or a relay's. Changes nothing.
+    pub(crate) fn check(path: &Path) -> Result<(), DataDirError> {
+        match Contents::of(path, &path.join(LOG)).map(|contents| contents.is_new()) {
+            Ok(true) | Err(DataDirError::OfRelay { .. }) => Ok(()),
+            Ok(false) | Err(DataDirError::OfJournal { .. }) => Err(DataDirError::OfMember),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Locks the directory, and creates it if it is missing. Deletes a copy that was made with another prefix.
     pub(crate) fn lock(path: &Path, prefix: &str) -> Result<CopyDir, DataDirError> {
-        match Contents::of(path, &path.join(LOG)).map(|contents| contents.is_new()) {
-            Ok(true) | Err(DataDirError::OfRelay { .. }) => {}
-            Ok(false) | Err(DataDirError::OfJournal { .. }) => return Err(DataDirError::OfMember),
-            Err(error) => return Err(error),
-        }
+        CopyDir::check(path)?;
         let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
         let directory = CopyDir { path: path.to_path_buf(), _lock: lock(path).map_err(failed)? };
         keep_etcd_out(path)?;

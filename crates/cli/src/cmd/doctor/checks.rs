@@ -107,7 +107,9 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
         if let Some(refusal) = server.illness.as_ref().filter(is_refusal) {
             found.unknown(server, refusal);
         } else if let Some(illness) = &server.illness {
-            let advice = if illness.contains("CORRUPT") {
+            let advice = if server.is_relay {
+                "Run doctor at its source, which `stentorctl relay status` names. If that is healthy, read the relay's log."
+            } else if illness.contains("CORRUPT") {
                 "Read the members' logs to find the cause. Don't disarm this alarm before you know it."
             } else if illness.contains("NOSPACE") {
                 "Free space as the check of the quota says. The alarm then clears by itself."
