@@ -195,8 +195,8 @@ reached! {
 }
 
 /// Counters that only runs without relays need. Those with relays keep their members, and are too short for the
-/// client's longest timeouts and for many incidents. A relay's minute without a source is one of them.
-const WITHOUT_RELAYS: [&str; 27] = [
+/// client's longest timeouts, for a relay's minute without its source, and for many incidents.
+const WITHOUT_RELAYS: [&str; 28] = [
     "joins_with_auto",
     "logs_zeroed",
     "logs_deleted",
@@ -208,6 +208,7 @@ const WITHOUT_RELAYS: [&str; 27] = [
     "restores_of_ended_lineages",
     "forced_clusters",
     "forks_abandoned",
+    "stray_responses",
     "stores_damaged",
     "additions",
     "promotions",
