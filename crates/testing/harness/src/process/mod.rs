@@ -8,11 +8,11 @@ mod server;
 mod tool;
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
 use std::ops::Range;
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use cluster::Processes;
 pub use postgres::{Postgres, PostgresServer};
@@ -30,19 +30,54 @@ pub const ENDS_WITH_PARENT: [&str; 2] = ["setpriv", "--pdeathsig=KILL"];
 /// its use, or during a restart.
 const PORTS: Range<u16> = 12_000..32_000;
 
-/// Returns an unused port of 127.0.0.1, which is not returned again soon.
+/// Number of ports that a process reserves at a time.
+const BLOCK_PORTS: usize = 20;
+
+/// Returns an unused port of 127.0.0.1. No test gets it again while this process runs, not even one in another process,
+/// so it stays free while its server is down.
 ///
 /// # Panics
 /// All ports are in use.
 pub fn free_port() -> u16 {
-    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(RandomState::new().hash_one(()) as u16));
-    let mut ports = PORTS.map(|_| PORTS.start + NEXT.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start));
-    // Test by connecting. A listener could be inherited by a process that is being started, and stay open for a moment.
-    let free = ports.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err());
-    free.unwrap_or_else(|| panic!("no free port in {PORTS:?}"))
+    static RESERVED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut reserved = RESERVED.lock();
+    loop {
+        // Test by connecting. A listener could be inherited by a process that is being started, and stay open for a moment.
+        if let Some(free) = reserved.find(|port| TcpStream::connect(("127.0.0.1", *port)).is_err()) {
+            return free;
+        }
+        *reserved = reserve_ports();
+    }
+}
+
+/// Reserves a block of ports until this process ends. The lock is a UDP socket on the first one, which no server needs.
+fn reserve_ports() -> Range<u16> {
+    let blocks = PORTS.step_by(BLOCK_PORTS);
+    // A random start avoids the ports of a test that has just ended, whose servers may still be stopping.
+    let skipped = RandomState::new().hash_one(()) as usize % blocks.len();
+    let mut candidates = blocks.clone().skip(skipped).chain(blocks);
+    let locked = candidates.find_map(|first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?)));
+    let (first, lock) = locked.unwrap_or_else(|| panic!("no free port in {PORTS:?}"));
+    std::mem::forget(lock);
+    first..first + BLOCK_PORTS as u16
 }
 
 /// Returns `http://127.0.0.1:PORT` with an unused port.
 pub fn free_url() -> String {
     format!("http://127.0.0.1:{}", free_port())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_processes_cannot_reserve_a_port_that_was_returned() {
+        let ports: std::collections::BTreeSet<_> = (0..3 * BLOCK_PORTS).map(|_| free_port()).collect();
+        assert_eq!(ports.len(), 3 * BLOCK_PORTS);
+        for port in ports {
+            let first = port - (port - PORTS.start) % BLOCK_PORTS as u16;
+            assert!(UdpSocket::bind(("127.0.0.1", first)).is_err(), "{port}");
+        }
+    }
 }

@@ -161,7 +161,9 @@ impl Server {
     /// Starts several members together, since none is ready before most of them run.
     pub fn start_all(servers: &mut [Server]) -> Result<()> {
         servers.iter_mut().try_for_each(Server::spawn)?;
-        servers.iter_mut().try_for_each(|server| server.wait_for_log(READY))
+        let ready = servers.iter_mut().try_for_each(|server| server.wait_for_log(READY));
+        // A member often waits because another one has failed.
+        ready.with_context(|| servers.iter().map(Server::log_tail).collect::<Vec<_>>().join("\n\n"))
     }
 
     /// Returns the client URL: `http://127.0.0.1:PORT`, or `https`.
