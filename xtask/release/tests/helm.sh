@@ -14,7 +14,11 @@ export HOME=$tmp KUBECONFIG=$tmp/kubeconfig
 
 # There is no kubelet for `kubectl -n NAMESPACE exec [-i] POD -- COMMAND...`.
 kubectl() {
-    if [[ ${3:-} != exec ]]; then
+    if [[ ${3:-} == delete && $4 == pod ]]; then
+        # kubectl can wait forever for a pod that was created again at once (Kubernetes issue 135562).
+        command kubectl "$@" --wait=false
+        poll 120 has_no_stopping_pod "$2"
+    elif [[ ${3:-} != exec ]]; then
         command kubectl "$@"
     elif [[ $4 == -i ]]; then
         sh "pods/$5" "${@:7}"
@@ -23,6 +27,7 @@ kubectl() {
     fi
 }
 
+has_no_stopping_pod() { [[ -z $(kubectl -n "$1" get pod -o 'jsonpath={.items[*].metadata.deletionTimestamp}') ]]; }
 guide() { run_section docs/guides/kubernetes.md "$1"; }
 k() { kubectl -n db "$@"; }
 upgrade() { helm -n db upgrade stentor $chart -f values.yaml "$@"; }
