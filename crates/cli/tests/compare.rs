@@ -32,6 +32,7 @@ pub(crate) fn normal(tool: &Tool, run: &Run, port: u16, leave: Ignored) -> Run {
     let err = err.lines().filter(|l| !l.starts_with("{\"level\"")).map(|l| l.replace("etcdctl", "stentorctl"));
     // Advice that etcdctl doesn't give.
     let err = err.map(|l| l.replace(" (log in with --user NAME)", ""));
+    let err = err.filter(|l| !l.starts_with("History before revision"));
     // The help text after this line may differ.
     let help = |l: &String| l.starts_with("Usage:") || l.starts_with("Did you mean") || l.starts_with("Run '");
     let err: Vec<String> = err.take_while(|l| !help(l)).filter(|l| !l.is_empty()).collect();

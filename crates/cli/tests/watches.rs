@@ -1,9 +1,10 @@
 //! Tests of watches. They never end, so each test reads until an expected last event.
 
+use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::{Run, Running, Server};
 
 use crate::compare::{Ignored, normal};
-use crate::harness::{Tool, available_etcdctls, etcd_or_skip};
+use crate::harness::{Tool, any_server, available_etcdctls, etcd_or_skip};
 
 fn history(server: &Server) {
     for args in ["put w 1", "put w 2", "put x <&>", "del w", "put w 3", "put zz end"] {
@@ -99,4 +100,29 @@ fn interactive_input_is_parsed_like_etcdctl() {
             assert_eq!(ours, expected, "{lines:?} compared with {:?}", theirs.path);
         }
     }
+}
+
+#[test]
+fn a_compacted_watch_names_the_remedy_which_survives_compaction() {
+    let server = any_server();
+    let run = |line: &str| Tool::ours().run(&server.address(), &line.split(' ').collect::<Vec<_>>(), "");
+    history(&server);
+    let proxy = Proxy::start(&server.endpoint()).unwrap();
+    let mut watch = Tool::ours().start(&proxy.endpoint(), &["watch", "--prefix", "--follow"]);
+    let existing = "PUT\nw\n3\nPUT\nx\n<&>\nPUT\nzz\nend\n";
+    assert_eq!(watch.until("end\n"), existing);
+    proxy.set(Mode::Down);
+    for line in ["del x", "put w 4", "put w last", "compaction 10"] {
+        assert_eq!(run(line).code, 0);
+    }
+    proxy.set(Mode::Open);
+    assert_eq!(watch.until("last\n"), format!("{existing}DELETE\nx\n\nPUT\nw\nlast\n"));
+    watch.signal(stentor_harness::process::Signal::TERM);
+    let warnings = watch.end().err;
+    assert!(warnings.contains("gap between revisions 7 and 10: history before revision 10"), "{warnings}");
+
+    let refused = run("watch w --rev=8").err;
+    assert!(refused.contains("History before revision 10 is compacted. Add --follow"), "{refused}");
+    let mut remedy = Tool::ours().start(&server.address(), &["watch", "w", "--rev=8", "--follow"]);
+    assert_eq!(remedy.until("last\n"), "PUT\nw\nlast\n");
 }

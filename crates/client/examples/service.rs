@@ -28,11 +28,10 @@ pub(crate) async fn run(
     let _registration = client.register(format!("{INSTANCES}{name}"), address).ttl(TTL).await?;
     let instances = client.reflect(KeyRange::prefix(INSTANCES)).start();
     let (_, mut changes) = instances.subscribe();
-    while let Some(change) = changes.next().await {
-        change?;
+    loop {
+        changes.changed().await?;
         show(instances.snapshot().iter().filter_map(|instance| instance.value_str().map(str::to_owned)).collect());
     }
-    Ok(())
 }
 
 #[tokio::main(flavor = "current_thread")]

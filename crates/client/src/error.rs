@@ -60,8 +60,8 @@ struct Inner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The requested history was compacted. A watch that ends with this error has missed changes: list the range again,
-    /// then watch from there. See [`Error::compact_revision`].
+    /// The requested history was compacted. A watch that ends with this error has missed changes: use
+    /// [`Client::follow`](crate::Client::follow), which recovers. See [`Error::compact_revision`].
     Compacted,
     /// The store has not reached the requested revision.
     FutureRevision,

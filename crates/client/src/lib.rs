@@ -1,18 +1,22 @@
-//! A client for the etcd v3 protocol, for Stentor and etcd 3.4 to 3.7. A watch survives every failure except the loss
-//! of the history that it needs.
+//! A client for the etcd v3 protocol, for Stentor and etcd 3.4 to 3.7. [`Client::follow`] keeps a program in step
+//! with a range of keys, through outages, compactions and restores.
 //!
 //! ```no_run
-//! use stentor_client::{Client, KeyRange};
+//! use stentor_client::{Client, KeyRange, Update};
 //!
 //! # async fn example() -> stentor_client::Result<()> {
 //! let client = Client::connect(["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379"]).await?;
 //!
-//! // The current pairs, and then every change: none is missed or repeated.
-//! let (tasks, watch) = client.list_then_watch(KeyRange::segment("/task/10.0.0.1")).await?;
-//! println!("{} tasks", tasks.pairs().len());
-//! let mut changes = watch.into_events();
-//! while let Some(change) = changes.next().await {
-//!     println!("{:?}", change?);
+//! // The existing keys, and then every change.
+//! let mut tasks = client.follow(KeyRange::prefix("/task/17/"));
+//! while let Some(update) = tasks.next().await {
+//!     match update? {
+//!         Update::Put(task) => println!("start {:?}", task.key()),
+//!         Update::Delete(task) => println!("stop {:?}", task.key()),
+//!         // The server has discarded changes. Their net difference follows.
+//!         Update::Gap(gap) => eprintln!("{gap}"),
+//!         Update::Synced(_) => {}
+//!     }
 //! }
 //! # Ok(())
 //! # }
@@ -23,12 +27,13 @@
 //!
 //! | I want to | call |
 //! |---|---|
+//! | get the keys of a range, and then every change | [`follow`](Client::follow) |
+//! | continue where my program stopped | [`Follow::resume`] |
 //! | read one key, a range of keys, or their number | [`get`](Client::get), [`list`](Client::list), [`count`](Client::count) |
 //! | write or delete | [`put`](Client::put), [`put_all`](Client::put_all), [`delete`](Client::delete), [`delete_range`](Client::delete_range) |
 //! | write only if a key has not changed since I read it | [`create`](Client::create), [`replace`](Client::replace), [`delete_unchanged`](Client::delete_unchanged) |
 //! | change several keys atomically | [`txn`](Client::txn); [`stm`](Client::stm) if the new values depend on the old ones |
-//! | react to every change in a range of keys | [`list_then_watch`](Client::list_then_watch) |
-//! | continue where my program stopped | [`watch`](Client::watch) with [`after`](request::WatchBuilder::after) |
+//! | get only changes, with filters or previous values, and handle compaction myself | [`watch`](Client::watch) |
 //! | see what keys were ten minutes ago, what has changed since, or put them back | [`history`] |
 //! | keep a copy of a range in memory | [`reflect`](Client::reflect) |
 //! | always have the latest value of one key | [`latest`](Client::latest) |
@@ -53,8 +58,9 @@
 //! | connect | [`Client`], [`ClientBuilder`], [`Endpoint`], `Tls`, [`Secret`], [`Backoff`] |
 //! | name keys and revisions | [`KeyRange`], [`KeyValue`], [`Revision`], [`LeaseId`], [`IntoBytes`] |
 //! | read and write | [`Listing`], [`Pages`], [`Written`], [`Deleted`], [`Swap`] |
+//! | follow | [`Follow`], [`Update`], [`Gap`], [`Position`] |
 //! | watch | [`Watch`], [`WatchItem`], [`Batch`], [`WatchEvent`], [`EventKind`], [`Prev`], [`WatchEvents`], [`WatchControl`], [`Interruption`] |
-//! | keep a copy | [`Reflector`], [`Snapshot`], [`Subscription`], [`SubscriptionItem`], [`Changes`], [`Change`], [`Entry`], [`Pair`], [`DecodeError`], [`ReflectorStatus`] |
+//! | keep a copy | [`Reflector`], [`Snapshot`], [`Subscription`], [`Entry`], [`DecodeError`], [`ReflectorStatus`] |
 //! | hold leases | [`Lease`], [`LeaseState`], [`LeaseLoss`], [`LeaseChanges`], [`Granted`], [`LeaseInfo`] |
 //! | coordinate programs | [`LockGuard`], [`Election`], [`Leadership`], [`Ownership`], [`OwnershipLoss`], [`Observation`], [`Registration`] |
 //! | handle errors | [`Error`], [`ErrorKind`], [`Result`] |
@@ -149,8 +155,12 @@
 // | `transport` | calls: endpoints, connections, retries, authentication |
 // | `watch` | watches that resume after interruptions |
 // | `client` | the client and its configuration |
+// | `writes` | records the writes that a future makes |
 // | `txn` | transactions |
 // | `kv` | reads and writes of keys |
+// | `feed` | a task that produces the items of a stream |
+// | `follow` | follows a range across compactions and restores |
+// | `entry` | decoded values |
 // | `history` | reads by time, and restores |
 // | `lease` | leases |
 // | `cluster` | administration of the cluster |
@@ -170,10 +180,13 @@ mod coordination;
 #[cfg(feature = "discovery")]
 pub mod discovery;
 mod endpoint;
+mod entry;
 mod error;
 // Public only as the error type of `raw`.
 #[cfg_attr(not(feature = "raw"), allow(dead_code))]
 mod fault;
+mod feed;
+mod follow;
 pub mod history;
 mod keyspace;
 mod kv;
@@ -186,17 +199,18 @@ mod transport;
 pub mod txn;
 pub mod typed;
 mod watch;
+mod writes;
 
 pub use client::{Client, ClientBuilder};
 pub use coordination::{Election, Leadership, LockGuard, Observation, Ownership, OwnershipLoss, Registration};
 pub use endpoint::Endpoint;
+pub use entry::{DecodeError, Entry};
 pub use error::{Error, ErrorKind, Result};
+pub use follow::{Follow, Gap, Position, Update};
 pub use keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
 pub use kv::{Deleted, Listing, Pages, Swap, Written};
 pub use lease::{Granted, Lease, LeaseChanges, LeaseInfo, LeaseLoss, LeaseState};
-pub use reflector::{
-    Change, Changes, DecodeError, Entry, Pair, Reflector, ReflectorStatus, Snapshot, Subscription, SubscriptionItem,
-};
+pub use reflector::{Reflector, ReflectorStatus, Snapshot, Subscription};
 #[cfg(feature = "tls")]
 pub use transport::Tls;
 pub use transport::{Backoff, Secret};
@@ -221,10 +235,8 @@ pub use watch::{Batch, EventKind, Interruption, Prev, Watch, WatchControl, Watch
 pub mod request {
     pub use crate::cluster::{MemberAdd, MemberList, Top};
     pub use crate::coordination::{Campaign, Lock, Observe, Register};
-    pub use crate::history::replay::ReplayBuilder;
     pub use crate::kv::{
-        Compact, ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, ListThenWatch, Put, PutAll,
-        PutPrev, ReadPoint,
+        Compact, ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, Put, PutAll, PutPrev, ReadPoint,
     };
     pub use crate::lease::{LeaseBuilder, LeaseGrant, TimeToLive};
     pub use crate::reflector::{Latest, ReflectBuilder, ReflectorWait};

@@ -4,6 +4,7 @@
 
 mod cancel;
 mod coordination;
+mod follow;
 mod harness;
 mod history;
 mod interface;

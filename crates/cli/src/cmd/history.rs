@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
-use stentor_client::history::{Change, History, Moment, Scan, Stamp, Version};
-use stentor_client::{KeyValue, Revision};
+use stentor_client::Revision;
+use stentor_client::history::{History, Moment, Scan, Stamp, Version};
 
 use super::selection::Selection;
 use crate::failure::Result;
@@ -55,7 +55,7 @@ enum Changes {
         older: Option<Version>,
         after: Revision,
     },
-    OfPrefix(Scan<Change>),
+    OfPrefix(Scan<Version>),
 }
 
 /// Summary of the listed changes.
@@ -83,13 +83,13 @@ impl Args {
         let mut tally = Tally::default();
         let mut versions = Vec::new();
         let more = loop {
-            let Some((version, previous)) = changes.next().await? else { break false };
+            let Some(version) = changes.next().await? else { break false };
             if limit > 0 && tally.changes == limit {
                 break true;
             }
             tally.add(&version, self.keys.key().len());
             match self.diff && !is_json {
-                true => show(printer.version_with_diff(&version, previous.as_ref(), is_prefix))?,
+                true => show(printer.version_with_diff(&version, version.previous.as_ref(), is_prefix))?,
                 false => versions.push(version),
             }
         };
@@ -151,22 +151,22 @@ impl Args {
 }
 
 impl Changes {
-    /// Returns the next version, and the pair that it has replaced if that is known.
-    async fn next(&mut self) -> Result<Option<(Version, Option<KeyValue>)>> {
+    /// Returns the next version, with the pair that it has replaced if that is known.
+    async fn next(&mut self) -> Result<Option<Version>> {
         match self {
-            Changes::OfPrefix(scan) => Ok(scan.next().await.transpose()?.map(|it| (it.version, it.previous))),
+            Changes::OfPrefix(scan) => Ok(scan.next().await.transpose()?),
             Changes::OfKey { versions, older, after } => {
                 let version = match older.take() {
                     Some(version) => Some(version),
                     None => versions.next().await.transpose()?,
                 };
-                let Some(version) = version.filter(|version| version.kv.mod_revision() > *after) else {
+                let Some(mut version) = version.filter(|version| version.kv.mod_revision() > *after) else {
                     return Ok(None);
                 };
                 *older = versions.next().await.transpose()?;
                 let previous = older.as_ref().filter(|older| !older.deleted && version.kv.version() != 1);
-                let previous = previous.map(|previous| previous.kv.clone());
-                Ok(Some((version, previous)))
+                version.previous = previous.map(|previous| previous.kv.clone());
+                Ok(Some(version))
             }
         }
     }

@@ -39,8 +39,8 @@ mod txn_grammar;
 pub(crate) mod undo;
 pub(crate) mod user;
 pub(crate) mod watch;
+mod watch_follow;
 mod watch_interactive;
-mod watch_since;
 mod watcher;
 pub(crate) mod watchers;
 

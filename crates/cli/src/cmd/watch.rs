@@ -20,10 +20,14 @@ The command after -- runs for each event, with the environment variables ETCD_WA
 ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE. If KEY is missing, ETCDCTL_WATCH_KEY and
 ETCDCTL_WATCH_RANGE_END are used. If the connection breaks, the watch resumes without missing an event.
 
+With --follow, it also survives compactions and restores. If the server no longer has the missed changes, it warns
+of the gap and prints their net difference. That includes the deletion of each key that it has printed before.
+
 Examples:
   stentorctl watch hello
   stentorctl watch hello --rev=1 -w json
   stentorctl watch --prefix /services/ --prev-kv
+  stentorctl watch --prefix /task/17/ --follow
   stentorctl watch --prefix /app/ --since 10m
   stentorctl watch hello -- sh -c 'echo \"$ETCD_WATCH_KEY is $ETCD_WATCH_VALUE\"'
   stentorctl watch -i
@@ -45,6 +49,9 @@ pub(crate) struct Args {
     /// Begin with the changes after a moment: 10m (ago), 10:00, 2026-12-24T10:00 or a revision (Stentor only)
     #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
     since: Option<Moment>,
+    /// Go on after a compaction; begin with the existing keys, unless --rev or --since is set
+    #[arg(long)]
+    follow: bool,
     /// Print the previous pair of each event
     #[arg(long)]
     prev_kv: bool,
@@ -71,6 +78,9 @@ impl Args {
         if self.since.is_some() {
             refuse_with("--since", &[("--rev", self.rev != 0), ("--progress-notify", self.progress_notify)])?;
         }
+        if self.follow {
+            refuse_with("--follow", &[("--progress-notify", self.progress_notify)])?;
+        }
         let keys = match (&self.key_and_end[..], env) {
             (keys, []) | ([], keys) => keys,
             _ => return Err(Failure::args("bad number of arguments (found conflicting environment key)")),
@@ -95,6 +105,7 @@ impl Args {
             prev_kv: self.prev_kv,
             progress_notify: self.progress_notify,
             since: self.since,
+            follow: self.follow,
             exec: Exec::new(&self.exec),
         })
     }
@@ -103,7 +114,7 @@ impl Args {
         session.printer.refuse(Format::Table)?;
         let env = keys_from_environment();
         if self.interactive {
-            refuse_with("--interactive", &[("--since", self.since.is_some())])?;
+            refuse_with("--interactive", &[("--since", self.since.is_some()), ("--follow", self.follow)])?;
             return watch_interactive::run(session, &env).await;
         }
         let (_progress, asked) = mpsc::channel(1);

@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::WatchResponse;
 use tokio::sync::mpsc;
 
 use super::exec::Exec;
-use super::watch_since;
+use super::watch_follow;
 use crate::failure::Result;
 use crate::print::show;
 use crate::session::Session;
@@ -20,6 +20,8 @@ pub(crate) struct Watcher {
     pub(crate) revision: i64,
     /// Moment after which the watch begins, instead of the revision.
     pub(crate) since: Option<Moment>,
+    /// True to go on after a gap.
+    pub(crate) follow: bool,
     pub(crate) prev_kv: bool,
     pub(crate) progress_notify: bool,
     pub(crate) exec: Option<Exec>,
@@ -34,8 +36,8 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 impl Watcher {
     /// Prints events until the server cancels the watch. Each message on `progress` requests a progress notification.
     pub(crate) async fn run(self, client: &Client, session: &Session, mut progress: mpsc::Receiver<()>) -> Result<()> {
-        if let Some(since) = self.since {
-            return watch_since::run(&self, since, client, session).await;
+        if self.follow || self.since.is_some() {
+            return watch_follow::run(&self, client, session).await;
         }
         let request = client.watch(self.range.clone());
         let request = match Revision::new(self.revision) {
@@ -126,6 +128,13 @@ fn show_refusal(response: &WatchResponse, session: &Session) -> Result<()> {
         reason => reason,
     };
     eprintln!("watch was canceled ({reason})");
+    if response.compact_revision > 0 {
+        eprintln!(
+            "History before revision {} is compacted. Add --follow to get the missed changes if the server has retained \
+             them, or else the current keys.",
+            response.compact_revision
+        );
+    }
     show(session.printer.watch(response))
 }
 
@@ -143,7 +152,15 @@ mod tests {
         server.put("k", "lost").await.unwrap();
         let session = Session::new(&Globals::default(), |_| None, |_| unreachable!()).unwrap();
         let range = KeyRange::key("k");
-        let watcher = Watcher { range, revision: 0, since: None, prev_kv: false, progress_notify: false, exec: None };
+        let watcher = Watcher {
+            range,
+            revision: 0,
+            since: None,
+            follow: false,
+            prev_kv: false,
+            progress_notify: false,
+            exec: None,
+        };
         let client = server.client();
         let (progress, asked) = mpsc::channel(1);
         let replace = async {

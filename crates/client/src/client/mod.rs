@@ -50,7 +50,8 @@ impl Client {
     }
 
     /// Watches the changes to a range of keys, from now on or from a revision. See [`WatchBuilder`] for the options and
-    /// [`Watch`](crate::Watch) for the guarantees.
+    /// [`Watch`](crate::Watch) for the guarantees. A watch ends if its history is compacted; [`follow`](Self::follow)
+    /// goes on.
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {

@@ -106,8 +106,15 @@
 //! - A failed run is retried with exponential backoff, separately for each key. A panic counts as a failure.
 //! - A value that can't be decoded is not run, and doesn't count as a deletion; see [`Collection::reflect`].
 //!
-//! A run may be repeated at any time, for example after a restart, so handlers should be idempotent. A handler that
-//! changes its own key causes another run: it should write only if something is different.
+//! A run may be repeated at any time, for example after a restart, so handlers should be idempotent.
+//!
+//! # Own writes
+//!
+//! A key isn't run again for what its own run has written, whether to itself or to an owned or watched key. So a handler
+//! may write a status with the time. To go on with a next step, return [`Next::after`].
+//!
+//! This covers the writes that the handler awaits, through the client of the changed collection or a clone of it. Writes
+//! of a task that it spawns, and those with an unknown outcome, count as somebody else's.
 //!
 //! # Deleted keys
 //!
@@ -172,10 +179,12 @@
 // |---|---|
 // | `builder` | the options |
 // | `related` | runs keys again when other collections change |
+// | `own_writes` | recognizes the changes that a key's own runs have made; free of I/O and clocks |
 // | `schedule` | decides which key is run next; free of I/O, clocks and randomness |
 // | `run` | feeds the schedule with changes, and runs the handlers |
 
 mod builder;
+mod own_writes;
 mod related;
 mod run;
 mod schedule;

@@ -1,20 +1,26 @@
 //! Runs keys again when other data changes.
 
+use std::collections::HashMap;
+use std::future::ready;
+
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
 use futures_core::stream::BoxStream;
-use futures_util::StreamExt as _;
+use futures_util::TryStreamExt as _;
 
 use crate::controller::builder::Controller;
-use crate::reflector::ReflectBuilder;
 use crate::transport::caught_call;
 use crate::typed::Collection;
-use crate::{Change, Entry, IntoBytes, KeyRange, KeyValue, Pair, Reflector, Result, SubscriptionItem};
+use crate::writes::WriteId;
+use crate::{Client, DecodeError, Entry, Follow, IntoBytes, KeyRange, KeyValue, Reflector, Result, Update};
 
 /// Keys that must be run again.
 pub(super) enum Rerun {
     All,
-    Keys(Vec<Bytes>),
+    /// All, because changes were missed. The difference lacks a key that a handler created and somebody else deleted.
+    Gap,
+    /// These, unless they have made the write themselves.
+    Keys(Vec<Bytes>, WriteId),
 }
 
 /// Has an item whenever keys must be run again. An error ends the controller.
@@ -29,8 +35,8 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     /// The key `blog` owns the key `blog` of the other collection, and those that begin with `blog/`. For other
     /// relations, use [`watches`](Self::watches).
     ///
-    /// The handler's own writes count too, but not a put that changes neither the value nor the lease. So a handler may
-    /// write the same value in each run, but not a new one, such as the time.
+    /// A key's [own writes](crate::controller#own-writes) don't count, nor does a put that changes neither the value nor
+    /// the lease.
     ///
     /// Owned keys are not deleted with their owner: do that in the [cleanup](Self::run_with_cleanup) and at the
     /// [start](Self::on_start). The [module](crate::controller#owned-keys-and-fencing) has an example.
@@ -38,8 +44,10 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     /// The controller keeps a copy of the other collection in memory. If it may have missed a change, it runs all keys.
     pub fn owns<U: Send + Sync + 'static>(self, owned: &Collection<U>) -> Self {
         // Not decoded, since an invalid value needs a repair too.
-        self.related(owned.client.reflect(KeyRange::all()), |pair: &KeyValue, _: &Reflector<Entry<T>>| {
-            let key = pair.key();
+        let updates =
+            Follow::new(&owned.client, KeyRange::all(), |pair| Ok(Entry { pair: pair.detached(), value: () }));
+        self.related(owned.client.clone(), updates, |entry, _| {
+            let key = entry.key();
             let ends = key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
             ends.chain([key.len()]).map(|end| key.slice(..end)).collect()
         })
@@ -78,23 +86,23 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
         F: Fn(&Entry<U>, &Reflector<Entry<T>>) -> K + Send + Sync + 'a,
         K: IntoIterator<Item: IntoBytes>,
     {
-        self.related(other.reflect(), move |entry: &Entry<U>, own: &Reflector<Entry<T>>| {
+        self.related(other.client.clone(), other.follow(), move |entry, own| {
             keys(entry, own).into_iter().map(IntoBytes::into_bytes).collect()
         })
     }
 
-    fn related<V: Pair>(
+    fn related<U: Send + 'static>(
         mut self,
-        other: ReflectBuilder<V>,
-        keys: impl Fn(&V, &Reflector<Entry<T>>) -> Vec<Bytes> + Send + Sync + 'a,
+        client: Client,
+        mut updates: Follow<Decoded<U>>,
+        keys: impl Fn(&Entry<U>, &Reflector<Entry<T>>) -> Vec<Bytes> + Send + Sync + 'a,
     ) -> Self {
         self.related.push(Box::new(move |own| {
-            let other = other.start();
             Box::pin(async move {
-                other.ready().await?;
-                let (_, changes) = other.subscribe();
-                let trigger: Trigger<'a> =
-                    Box::pin(changes.map(move |item| Ok(rerun(&item?, &|value: &V| keys(value, &own)))));
+                let mut other = OtherKeys { client, entries: HashMap::new() };
+                updates.existing(|update| drop(other.apply(update, |_| Vec::new()))).await?;
+                let rerun = move |update| ready(Ok(other.apply(update, |entry| keys(entry, &own))));
+                let trigger: Trigger<'a> = Box::pin(updates.try_filter_map(rerun));
                 Ok(trigger)
             })
         }));
@@ -102,23 +110,49 @@ impl<'a, T: Send + Sync + 'static, S> Controller<'a, T, S> {
     }
 }
 
-fn rerun<V: Pair>(item: &SubscriptionItem<V>, keys: &dyn Fn(&V) -> Vec<Bytes>) -> Rerun {
-    let changes = match item {
-        SubscriptionItem::Changes(changes) if !changes.is_difference() => changes,
-        // Comparing two lists would miss a key that a handler created and somebody else deleted in between.
-        _ => return Rerun::All,
-    };
-    let is_same = |old: &KeyValue, new: &KeyValue| old.value() == new.value() && old.lease() == new.lease();
-    let changed = changes.iter().filter(|change| match change {
-        Change::Updated { old, new } => !is_same(old.pair(), new.pair()),
-        _ => true,
-    });
-    let values = changed.flat_map(|change| change.before().into_iter().chain(change.after()));
-    match caught_call(|| values.flat_map(|value| keys(value)).collect()) {
-        Ok(keys) => Rerun::Keys(keys),
-        Err(error) => {
-            tracing::warn!(%error, "the keys for a related change are unknown, so all are run");
-            Rerun::All
+type Decoded<U> = std::result::Result<Entry<U>, DecodeError>;
+
+/// The last good entries of a related collection.
+struct OtherKeys<U> {
+    client: Client,
+    entries: HashMap<Bytes, Entry<U>>,
+}
+
+impl<U> OtherKeys<U> {
+    /// Applies an update, and returns the keys that its old and new entry belong to.
+    fn apply(&mut self, update: Update<Decoded<U>>, keys: impl Fn(&Entry<U>) -> Vec<Bytes>) -> Option<Rerun> {
+        let (pair, old) = match update {
+            Update::Put(Ok(new)) => {
+                let pair = new.pair.clone();
+                let old = self.entries.remove(pair.key());
+                self.entries.insert(pair.key().clone(), new);
+                // If a version was skipped, such as an invalid one, a handler may have seen that.
+                let is_same = |old: &KeyValue| {
+                    old.version() + 1 == pair.version() && old.value() == pair.value() && old.lease() == pair.lease()
+                };
+                if old.as_ref().is_some_and(|old| is_same(&old.pair)) {
+                    return None;
+                }
+                (pair, old)
+            }
+            Update::Put(Err(error)) => {
+                tracing::warn!(%error, "can't decode a related value");
+                (error.pair().clone(), None)
+            }
+            Update::Delete(pair) => {
+                let old = self.entries.remove(pair.key());
+                (pair, old)
+            }
+            Update::Gap(_) => return Some(Rerun::Gap),
+            Update::Synced(_) => return None,
+        };
+        let entries = old.iter().chain(self.entries.get(pair.key()));
+        match caught_call(|| entries.flat_map(keys).collect()) {
+            Ok(keys) => Some(Rerun::Keys(keys, self.client.write_id(pair.mod_revision()))),
+            Err(error) => {
+                tracing::warn!(%error, "the keys for a related change are unknown, so all are run");
+                Some(Rerun::All)
+            }
         }
     }
 }

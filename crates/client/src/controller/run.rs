@@ -8,17 +8,20 @@ use stentor_proto::debug_fields;
 use tokio::time::{Instant, sleep};
 
 use crate::controller::builder::{OnStart, Reruns, Shutdown};
+use crate::controller::own_writes::OwnWrites;
 use crate::controller::related::{Related, Rerun};
 use crate::controller::schedule::{Outcome, Run, Schedule};
 use crate::controller::{Controller, RunResult};
 use crate::coordination::{self, Campaign, is_final};
 use crate::reason::{BoxError, describe};
+use crate::reflector::Changed;
 use crate::transport::{Random, bounded, caught, runtime, sleep_until};
 use crate::typed::Collection;
-use crate::{
-    Backoff, Change, Changes, Entry, Error, ErrorKind, Leadership, Pair, Reflector, Result, Snapshot, Subscription,
-    SubscriptionItem,
-};
+use crate::writes::{self, Write};
+use crate::{Backoff, Client, Entry, Error, ErrorKind, Leadership, Reflector, Result, Snapshot, Subscription};
+
+/// Maximum time for which a run waits until the copy has its write.
+const OWN_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time in which the copy usually catches up after an election.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
@@ -42,6 +45,7 @@ struct Term<T: Send + Sync + 'static> {
 
 /// Schedule and settings of a controller, for all of its terms.
 struct Work<'a, T, S> {
+    client: Client,
     schedule: Schedule<Arc<Entry<T>>>,
     backoff: Backoff,
     random: Random,
@@ -199,6 +203,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
         let Controller { collection, concurrency, backoff, campaign, on_start, state, related, reruns, shutdown } =
             self;
         let mut work = Work {
+            client: collection.client.clone(),
             schedule: Schedule::new(concurrency, backoff),
             backoff,
             random: collection.client.core.fork_random(),
@@ -218,6 +223,7 @@ impl<T: Send + Sync + 'static, S: Send + Sync> Controller<'_, T, S> {
                 biased;
                 () = &mut work.shutdown => return Ok(()),
                 term = Term::begin(&copy, campaign.as_ref(), &mut work.random) => term?,
+                error = skip(&mut work.reruns) => return Err(error),
             };
             if let End::Final(result) = term.run(&mut work, &execute).await {
                 term.resign().await;
@@ -233,14 +239,20 @@ async fn start_related<'a, T: Send + Sync + 'static>(
     copy: &Reflector<Entry<T>>,
     reruns: &mut Reruns<'a>,
 ) -> Result<()> {
-    let mut starting = Vec::new();
     for start in related {
-        starting.push(start(copy.clone()));
-    }
-    for trigger in starting {
-        reruns.push(trigger.await?);
+        reruns.push(start(copy.clone()).await?);
     }
     Ok(())
+}
+
+/// Discards reruns until one is an error. Related collections thus stay up to date while another program leads.
+async fn skip(reruns: &mut Reruns<'_>) -> Error {
+    while let Some(rerun) = reruns.next().await {
+        if let Err(error) = rerun {
+            return error;
+        }
+    }
+    std::future::pending().await
 }
 
 impl<T: Send + Sync + 'static> Term<T> {
@@ -285,21 +297,21 @@ impl<T: Send + Sync + 'static> Term<T> {
             Ok(started) => started,
             Err(end) => return end,
         };
-        let Work { schedule, random, reruns, shutdown, .. } = work;
+        let Work { client, schedule, random, reruns, shutdown, .. } = work;
         // Every key is run anyway.
-        while let Some(rerun) = reruns.next().now_or_never().flatten() {
-            if let Err(error) = rerun {
-                return End::Final(Err(error));
-            }
+        if let Some(error) = skip(reruns).now_or_never() {
+            return End::Final(Err(error));
         }
         schedule.begin(content.iter().map(|entry| (entry.pair().key().clone(), entry.clone())));
         let mut runs = FuturesUnordered::new();
+        let mut own = OwnWrites::default();
         // Result of the controller, once it has stopped starting runs.
         let mut ending = (&mut *shutdown).now_or_never().map(Ok);
         loop {
             if ending.is_none() {
                 while let Some(run) = schedule.next_run(Instant::now()) {
-                    runs.push(execute(run, self.leadership()));
+                    own.started(run.key.clone());
+                    runs.push(self.record(client, execute(run, self.leadership())));
                 }
             } else if let Some(result) = ending.take_if(|_| runs.is_empty()) {
                 return End::Final(result);
@@ -309,24 +321,56 @@ impl<T: Send + Sync + 'static> Term<T> {
                 // Cancels all runs, since another leader may start.
                 () = &mut lost => return ending.map_or(End::Lost, End::Final),
                 () = &mut *shutdown, if ending.is_none() => ending = Some(Ok(())),
-                Some((key, outcome)) = runs.next(), if !runs.is_empty() => {
+                Some((key, outcome, writes)) = runs.next(), if !runs.is_empty() => {
+                    // The next run may start at once, and needs the value that this one wrote.
+                    if let Some(Ok(changed)) = changes.take().now_or_never() {
+                        apply(schedule, &mut own, client, changed);
+                    }
+                    if own.finished(&key, writes.iter().map(|write| write.id), Instant::now()) {
+                        schedule.rerun(&key, Instant::now());
+                    }
                     schedule.finished(&key, outcome, Instant::now(), random);
                 }
-                item = changes.next(), if ending.is_none() => match item {
-                    Some(Ok(SubscriptionItem::Changes(changes))) => apply(schedule, &changes),
-                    // The difference follows.
-                    Some(Ok(SubscriptionItem::Lagged { .. })) => {}
-                    Some(Err(error)) => ending = Some(Err(error)),
-                    None => ending = Some(Err(Error::closed())),
+                changed = changes.take(), if ending.is_none() => match changed {
+                    Ok(changed) => apply(schedule, &mut own, client, changed),
+                    Err(error) => ending = Some(Err(error)),
                 },
                 Some(rerun) = reruns.next(), if ending.is_none() => match rerun {
                     Ok(Rerun::All) => schedule.rerun_all(Instant::now()),
-                    Ok(Rerun::Keys(keys)) => keys.iter().for_each(|key| schedule.rerun(key, Instant::now())),
+                    Ok(Rerun::Gap) => {
+                        own.forget();
+                        schedule.rerun_all(Instant::now());
+                    }
+                    Ok(Rerun::Keys(keys, write)) => {
+                        for key in keys.iter().filter(|key| own.changed(key, write)) {
+                            schedule.rerun(key, Instant::now());
+                        }
+                    }
                     Err(error) => ending = Some(Err(error)),
                 },
                 () = sleep_until(schedule.wake()), if ending.is_none() => {}
             }
         }
+    }
+
+    /// Adds its writes to the result of a run. If it has written its own key, waits until the copy has that. Otherwise the
+    /// next run could get the old value, lose a conditional write, and wait for a change that is ignored.
+    async fn record(
+        &self,
+        client: &Client,
+        run: impl Future<Output = (Bytes, Outcome)>,
+    ) -> (Bytes, Outcome, Vec<Write>) {
+        let ((key, outcome), mut writes) = writes::recorded(run).await;
+        let stored = client.namespace.absolute(&key);
+        let is_to_key = |write: &Write| write.id == client.write_id(write.id.revision) && write.keys.contains(&stored);
+        let newest = writes.iter().filter(|write| is_to_key(write)).map(|write| write.id.revision).max();
+        if let Some(revision) = newest
+            && self.copy.wait_for(revision).within(OWN_WRITE_TIMEOUT).await.is_err()
+        {
+            // The key runs again when the change arrives.
+            writes.retain(|write| !is_to_key(write));
+        }
+        (key, outcome, writes)
     }
 
     /// Calls the program's function for the start until it succeeds. Returns the content that it has seen, and all later
@@ -378,18 +422,16 @@ impl<T: Send + Sync + 'static> Term<T> {
 }
 
 /// Waits until the copy has ended, and returns the reason.
-async fn ended<V: Pair>(changes: &mut Subscription<V>) -> Error {
+async fn ended<V: Send + Sync>(changes: &mut Subscription<V>) -> Error {
     loop {
-        match changes.next().await {
-            Some(Ok(_)) => {}
-            Some(Err(error)) => return error,
-            None => return Error::closed(),
+        if let Err(error) = changes.changed().await {
+            return error;
         }
     }
 }
 
 /// Waits until this program leads, and its copy includes everything written before.
-async fn lead<V: Pair>(copy: &Reflector<V>, campaign: &Campaign) -> Result<Leadership> {
+async fn lead<V: Send + Sync>(copy: &Reflector<V>, campaign: &Campaign) -> Result<Leadership> {
     let leadership = campaign.clone().await?;
     let proof = leadership.txn().await?;
     if proof.succeeded {
@@ -419,7 +461,7 @@ async fn unblock(leadership: &Leadership, value: &Bytes) {
 
 /// Waits until the copy has the same keys as the store, for servers without reliable progress notifications. Begins
 /// after the first write of [`unblock`], which is cheaper and usually sufficient.
-async fn compare<V: Pair>(copy: &Reflector<V>) {
+async fn compare<V: Send + Sync>(copy: &Reflector<V>) {
     loop {
         sleep(2 * CATCH_UP_TIME).await;
         match copy.matches_store().await {
@@ -430,16 +472,22 @@ async fn compare<V: Pair>(copy: &Reflector<V>) {
     }
 }
 
-fn apply<V: Pair>(schedule: &mut Schedule<Arc<V>>, changes: &Changes<V>) {
+fn apply<V>(schedule: &mut Schedule<Arc<V>>, own: &mut OwnWrites, client: &Client, changed: Changed<V>) {
     let now = Instant::now();
-    for change in changes {
-        match change {
-            Change::Added(new) | Change::Updated { new, .. } => {
-                schedule.changed(change.key().clone(), new.clone(), now);
-            }
-            Change::Removed(_) => schedule.removed(change.key(), now),
-            // The last good value remains valid. The reflector has logged the error.
-            Change::Invalid { .. } => {}
+    let mut values = Vec::from_iter(changed.values);
+    // Deletions come first, because new keys may depend on their cleanup.
+    values.sort_by_key(|(_, value)| value.is_some());
+    for (key, value) in values {
+        match value {
+            None => schedule.removed(&key, now),
+            Some(value) if changed.writes.is_some() => schedule.refresh(key, value, now),
+            Some(value) => schedule.changed(key, value, now),
+        }
+    }
+    let Some(writes) = changed.writes else { return own.forget() };
+    for (key, revision) in writes {
+        if own.changed(&key, client.write_id(revision)) {
+            schedule.rerun(&key, now);
         }
     }
 }

@@ -129,6 +129,14 @@ impl<V: Clone> Schedule<V> {
         }
     }
 
+    /// Records a new value without running the key again. A new key is run in any case.
+    pub(super) fn refresh(&mut self, key: Bytes, value: V, now: Instant) {
+        match self.keys.get_mut(&key) {
+            Some(slot) if slot.exists => slot.value = value,
+            _ => self.changed(key, value, now),
+        }
+    }
+
     /// Records that a key was deleted.
     pub(super) fn removed(&mut self, key: &Bytes, now: Instant) {
         let Some(slot) = self.keys.get_mut(key) else { return };

@@ -16,10 +16,7 @@ use crate::awaitable::awaitable;
 use crate::coordination::queue::{self, Session};
 use crate::transport::runtime;
 use crate::txn::{list, put};
-use crate::{
-    Client, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, Lease, Ownership, Result, Revision, Snapshot,
-    Subscription, SubscriptionItem,
-};
+use crate::{Client, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, Lease, Ownership, Result, Update};
 
 /// Leader election; see [`Client::election`]. Cheap to clone.
 #[derive(Clone)]
@@ -205,39 +202,41 @@ impl Observation {
 impl Observe {
     async fn start(self) -> Result<Observation> {
         runtime::current()?;
-        let copy = self.0.client.reflect(self.0.candidates()).start();
-        copy.ready().await?;
-        let (now, changes) = copy.subscribe();
-        Ok(Observation { leaders: Box::pin(leaders(&now, changes)), ended: false })
+        let mut updates = self.0.client.follow(self.0.candidates());
+        let mut candidates = Candidates::new();
+        updates.existing(|update| apply(&mut candidates, update)).await?;
+        Ok(Observation { leaders: Box::pin(leaders(candidates, updates)), ended: false })
     }
 }
 
+type Candidates = BTreeMap<Bytes, KeyValue>;
+
 /// Yields the first of the candidates, and again whenever that pair has changed.
-fn leaders(now: &Snapshot, mut changes: Subscription) -> impl Stream<Item = Result<Option<KeyValue>>> + use<> {
-    let mut candidates: BTreeMap<_, _> = now.iter().map(|pair| (queue_position(pair), pair.clone())).collect();
+fn leaders(mut candidates: Candidates, mut updates: Follow) -> impl Stream<Item = Result<Option<KeyValue>>> {
+    // Among candidates that one transaction has created, the lowest key wins.
+    let first = |candidates: &Candidates| candidates.values().min_by_key(|pair| pair.create_revision()).cloned();
     try_stream! {
-        // The whole pair is compared: revisions alone are ambiguous if the store was replaced.
-        let mut leader = candidates.values().next().cloned();
-        yield leader.as_deref().cloned();
-        while let Some(item) = changes.next().await {
-            let SubscriptionItem::Changes(changes) = item? else { continue };
-            for change in &changes {
-                if let Some(before) = change.before() {
-                    candidates.remove(&queue_position(before));
+        let mut leader = first(&candidates);
+        yield leader.clone();
+        while let Some(update) = updates.next().await {
+            match update? {
+                // The whole pair is compared: revisions alone are ambiguous if the store was replaced.
+                Update::Synced(_) if first(&candidates) != leader => {
+                    leader = first(&candidates);
+                    yield leader.clone();
                 }
-                candidates.extend(change.after().map(|after| (queue_position(after), after.clone())));
-            }
-            if candidates.values().next() != leader.as_ref() {
-                leader = candidates.values().next().cloned();
-                yield leader.as_deref().cloned();
+                update => apply(&mut candidates, update),
             }
         }
     }
 }
 
-/// Returns the position of a candidate in the order of candidates. One transaction can create several.
-fn queue_position(candidate: &KeyValue) -> (Revision, Bytes) {
-    (candidate.create_revision(), candidate.key().clone())
+fn apply(candidates: &mut Candidates, update: Update) {
+    match update {
+        Update::Put(pair) => drop(candidates.insert(Bytes::copy_from_slice(pair.key()), pair.detached())),
+        Update::Delete(pair) => drop(candidates.remove(pair.key())),
+        Update::Gap(_) | Update::Synced(_) => {}
+    }
 }
 
 impl Stream for Observation {

@@ -135,10 +135,8 @@ async fn forward(registered: Reflector<Entry<Endpoint>>, channel: Sender<Change<
         tokio::select! {
             () = channel.closed() => return,
             () = sleep_until(instances.removal_due()) => {}
-            change = changes.next() => match change {
-                Some(Ok(_)) => {}
-                Some(Err(error)) => return tracing::warn!(%error, "the instances of a service are no longer updated"),
-                None => return,
+            changed = changes.changed() => if let Err(error) = changed {
+                return tracing::warn!(%error, "the instances of a service are no longer updated");
             }
         }
         current = registered.snapshot();

@@ -30,7 +30,7 @@
 //! | see the latest changes of a range, with their times and users | [`changes`](History::changes) |
 //! | read keys as they were | [`list`](History::list) |
 //! | know which keys were added, changed or removed | [`diff`](History::diff) |
-//! | get every change since some time, and all later ones | [`watch`](History::watch) |
+//! | get every change since some time, and all later ones | [`resolve`](History::resolve), then [`Follow::resume`](crate::Follow::resume) |
 //! | put keys back as they were | [`plan_restore`](History::plan_restore), then [`apply`](RestorePlan::apply) |
 //! | convert between times and revisions | [`resolve`](History::resolve) |
 //! | know how far back history goes | [`oldest`](History::oldest) |
@@ -40,26 +40,21 @@
 // | `moment` | points in history |
 // | `version` | versions of keys, and differences between them |
 // | `calls` | the calls of the history service |
-// | `feed` | a task that produces the items of a stream |
 // | `scan` | the stream that hides pages |
 // | `read` | versions, changes, lists and differences |
-// | `replay` | past changes, followed by a watch |
 // | `restore` | puts keys back |
 
 mod calls;
-mod feed;
 mod moment;
 mod read;
-pub(crate) mod replay;
 mod restore;
 mod scan;
 mod version;
 
 pub use moment::{Moment, Stamp};
-pub use replay::Replay;
 pub use restore::RestorePlan;
 pub use scan::Scan;
-pub use version::{Change, Difference, Version};
+pub use version::{Difference, Version};
 
 use crate::Client;
 

@@ -2,7 +2,7 @@ use stentor_proto::historypb::{self, ChangesRequest, DiffRequest, RangeAtRequest
 
 use crate::history::calls::Calls;
 use crate::history::version::without_key;
-use crate::history::{Change, Difference, History, Moment, Scan, Stamp, Version};
+use crate::history::{Difference, History, Moment, Scan, Stamp, Version};
 use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
 
 impl History {
@@ -61,7 +61,7 @@ impl History {
 
     /// Reads the kept changes of a range that were made after a revision, newest first. Pass [`Revision::ZERO`] for all
     /// of them, and ask [`oldest`](Self::oldest) how far back they go.
-    pub fn changes(&self, range: KeyRange, after: Revision) -> Scan<Change> {
+    pub fn changes(&self, range: KeyRange, after: Revision) -> Scan<Version> {
         let mut calls = Calls::new(&self.client);
         Scan::new(move |keys_only, output| async move {
             let namespace = calls.client.namespace.clone();
@@ -76,14 +76,12 @@ impl History {
             };
             let read = |change: historypb::Change| {
                 let version = Version::read(change.version.ok_or_else(without_key)?, &namespace)?;
-                Ok(Change { version, previous: change.prev_kv.map(|pair| namespace.pair(pair)) })
+                Ok(Version { previous: change.prev_kv.map(|pair| namespace.pair(pair)), ..version })
             };
             loop {
                 let page = calls.page(&request).await?;
                 let mut changes = read_each(page.changes, read)?;
-                changes.retain(|Change { version, .. }| {
-                    version.kv.mod_revision() > after && range.contains(version.kv.key())
-                });
+                changes.retain(|version| version.kv.mod_revision() > after && range.contains(version.kv.key()));
                 output.send(changes).await?;
                 match page.next {
                     _ if !page.more => return Ok(()),

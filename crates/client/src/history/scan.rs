@@ -6,7 +6,8 @@ use futures_util::{StreamExt, TryStreamExt as _};
 use stentor_proto::debug_fields;
 
 use crate::Result;
-use crate::history::feed::{Feed, Output};
+use crate::feed::{Feed, Output};
+use crate::transport::runtime;
 
 /// Stream of the results of a read of [`History`](super::History). Use it as a [`Stream`], or call
 /// [`next`](Self::next) or [`read_all`](Self::read_all). An error is the last item.
@@ -31,7 +32,7 @@ impl<T> Scan<T> {
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let start = Box::new(|keys_only| Feed::spawn(|output| read(keys_only, output)));
+        let start = Box::new(|keys_only| Ok(Feed::spawn(&runtime::current()?, 1, |output| read(keys_only, output))));
         Scan { start: Some(start), keys_only: false, pages: None, page: Vec::new().into_iter() }
     }
 
@@ -75,7 +76,10 @@ impl<T> Stream for Scan<T> {
                 return Poll::Ready(Some(Ok(item)));
             }
             let Some(pages) = &mut self.pages else { return Poll::Ready(None) };
-            let Some(page) = ready!(pages.poll_next(cx)) else { return Poll::Ready(None) };
+            let Some(page) = ready!(pages.poll_next(cx)) else {
+                self.pages = None;
+                return Poll::Ready(None);
+            };
             self.page = page?.into_iter();
         }
     }
@@ -83,7 +87,7 @@ impl<T> Stream for Scan<T> {
 
 impl<T> FusedStream for Scan<T> {
     fn is_terminated(&self) -> bool {
-        self.start.is_none() && self.pages.as_ref().is_none_or(Feed::has_ended)
+        self.start.is_none() && self.pages.is_none()
     }
 }
 

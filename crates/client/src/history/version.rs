@@ -21,6 +21,9 @@ pub struct Version {
     pub value_bytes: u64,
     /// User who made the change. `None` unless authentication and the audit log were enabled.
     pub user: Option<String>,
+    /// The replaced pair, which only [`changes`](super::History::changes) reads. `None` if the key didn't exist, if the pair
+    /// is no longer kept, and with [`keys_only`](super::Scan::keys_only).
+    pub previous: Option<KeyValue>,
 }
 
 /// Key whose value or lease differs between two moments.
@@ -44,17 +47,6 @@ pub enum Difference {
     },
 }
 
-/// A version with the pair that it has replaced.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Change {
-    /// The put or the deletion.
-    pub version: Version,
-    /// The replaced pair. `None` if the key didn't exist, if the pair is no longer kept, and with
-    /// [`keys_only`](super::Scan::keys_only).
-    pub previous: Option<KeyValue>,
-}
-
 impl Version {
     pub(super) fn read(version: historypb::Version, namespace: &Namespace) -> Result<Version> {
         Ok(Version {
@@ -63,6 +55,7 @@ impl Version {
             time: time(version.unix_ms),
             value_bytes: version.value_bytes,
             user: Some(version.user).filter(|user| !user.is_empty()),
+            previous: None,
         })
     }
 }

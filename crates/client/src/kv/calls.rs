@@ -208,9 +208,12 @@ impl Put {
 impl PutPrev {
     async fn send(self) -> Result<Written> {
         let Put { client, op } = self.0;
-        let answer = client.core.write(client.namespace.put(op)?).await?.answer;
+        let request = client.namespace.put(op)?;
+        let key = request.key.clone();
+        let answer = client.core.write(request).await?.answer;
         let revision = revision(answer.header.unwrap_or_default().revision);
         client.core.newest_revision.observe(revision);
+        client.record_write(revision, [key]);
         Ok(Written { revision, prev: answer.prev_kv.map(|pair| client.namespace.pair(pair)) })
     }
 }
@@ -229,6 +232,9 @@ impl Delete {
             let answer = client.core.write(DeleteRangeRequest { key, range_end, prev_kv }).await?.answer;
             let deleted = client.namespace.deleted(answer);
             client.core.newest_revision.observe(deleted.revision);
+            if deleted.count > 0 {
+                client.record_write(deleted.revision, []);
+            }
             return Ok(deleted);
         }
         // A segment consists of two intervals. A transaction deletes them atomically.

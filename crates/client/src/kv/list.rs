@@ -28,7 +28,7 @@ pub struct ListBuilder {
 }
 
 /// Default maximum number of pairs per request.
-pub(crate) const PAGE_ENTRIES: usize = 1000;
+const PAGE_ENTRIES: usize = 1000;
 
 impl Client {
     /// Lists all pairs of a range at one revision. Large lists are read in pages.
@@ -140,6 +140,10 @@ impl ListBuilder {
     /// with [`Compacted`](crate::ErrorKind::Compacted).
     pub fn pages(self) -> Pages {
         Pages::new(self.options, self.at.into())
+    }
+
+    pub(crate) fn pages_at(self, point: ReadPoint) -> Pages {
+        Pages::new(self.options, point)
     }
 
     /// Returns the pair with the first key of the range, or `None` if the range is empty.

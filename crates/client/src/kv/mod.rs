@@ -7,14 +7,12 @@
 //! | `put_all` | puts many pairs in few transactions |
 //! | `count` | counts keys |
 //! | `list`, `pages` | lists a range of any size in pages |
-//! | `list_then_watch` | a list followed by a watch |
 //! | `read_point` | keeps several requests at the same revision of the same cluster |
 
 mod calls;
 mod conditional;
 mod count;
 mod list;
-mod list_then_watch;
 mod pages;
 mod put_all;
 mod read_point;
@@ -23,8 +21,6 @@ pub use calls::{Compact, Delete, Get, Put, PutPrev, Written};
 pub use conditional::{ConditionalDelete, ConditionalPut, Swap};
 pub use count::Count;
 pub use list::ListBuilder;
-pub(crate) use list::PAGE_ENTRIES;
-pub use list_then_watch::ListThenWatch;
 pub use pages::Pages;
 pub use put_all::PutAll;
 pub(crate) use put_all::{BATCH, BATCH_BYTES, is_too_much};

@@ -2,24 +2,17 @@ use std::sync::Arc;
 
 use stentor_proto::debug_fields;
 
-use crate::kv::PAGE_ENTRIES;
 use crate::reason::BoxError;
-use crate::reflector::entry::Decode;
-use crate::transport::caught_call;
-use crate::{Client, DecodeError, Entry, KeyRange, KeyValue, Pair, Reflector};
+use crate::{Client, DecodeError, Entry, KeyRange, KeyValue, Reflector};
 
 /// Options of a [`Reflector`]; see [`Client::reflect`].
 #[must_use = "nothing is copied until it is started"]
 pub struct ReflectBuilder<V = KeyValue> {
     pub(super) client: Client,
     pub(super) range: KeyRange,
-    pub(super) page_entries: usize,
-    pub(super) decode: Arc<Decode<V>>,
-    pub(super) subscriber_changes: usize,
+    pub(super) decode: Arc<dyn Fn(KeyValue) -> Result<V, DecodeError> + Send + Sync>,
+    pub(super) pair: fn(&V) -> &KeyValue,
 }
-
-/// Default number of changes queued per subscriber.
-const SUBSCRIBER_CHANGES: usize = 1024;
 
 impl Client {
     /// Maintains an in-memory copy of a range of keys. It survives reconnects, membership changes, compaction, and a
@@ -27,7 +20,7 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::{KeyRange, SubscriptionItem};
+    /// use stentor_client::KeyRange;
     ///
     /// let services = client.reflect(KeyRange::prefix("/svc/")).start();
     /// services.ready().await?;
@@ -40,32 +33,23 @@ impl Client {
     ///
     /// let (there_is, mut changes) = services.subscribe();
     /// println!("{} services as of revision {}", there_is.len(), there_is.revision());
-    /// while let Some(item) = changes.next().await {
-    ///     if let SubscriptionItem::Changes(changes) = item? {
-    ///         for change in &changes {
-    ///             println!("{:?} was {:?}, is {:?}", change.key(), change.before(), change.after());
-    ///         }
+    /// loop {
+    ///     for (key, service) in changes.changed().await? {
+    ///         println!("{key:?} is now {service:?}");
     ///     }
     /// }
-    /// # Ok(())
     /// # }
     /// ```
     pub fn reflect(&self, range: KeyRange) -> ReflectBuilder {
-        ReflectBuilder {
-            client: self.clone(),
-            range,
-            page_entries: PAGE_ENTRIES,
-            decode: Arc::new(|pair| Ok(Arc::new(pair))),
-            subscriber_changes: SUBSCRIBER_CHANGES,
-        }
+        ReflectBuilder { client: self.clone(), range, decode: Arc::new(Ok), pair: |pair| pair }
     }
 }
 
-impl<V: Pair> ReflectBuilder<V> {
+impl<V: Send + Sync + 'static> ReflectBuilder<V> {
     /// Decodes values and stores the result beside each pair, as an [`Entry<T>`](Entry).
     ///
     /// If a new value can't be decoded, the copy keeps the last good value of the key, so that a typo doesn't look like
-    /// a deletion. Subscribers receive [`Change::Invalid`](crate::Change::Invalid), and
+    /// a deletion. The error is logged, and
     /// [`invalid`](Reflector::invalid) returns the errors. A key that never had a valid value is not in the copy,
     /// although it exists: a program that cleans up after deleted keys when it starts should also check
     /// [`Snapshot::invalid`](crate::Snapshot::invalid).
@@ -91,27 +75,8 @@ impl<V: Pair> ReflectBuilder<V> {
         E: Into<BoxError>,
         F: Fn(&KeyValue) -> Result<T, E> + Send + Sync + 'static,
     {
-        let decode = move |pair: KeyValue| match caught_call(|| decode(&pair)) {
-            Ok(Ok(value)) => Ok(Arc::new(Entry { pair, value })),
-            Ok(Err(error)) => Err(DecodeError::new(pair, error.into())),
-            Err(panicked) => Err(DecodeError::new(pair, format!("the decoder {panicked}").into())),
-        };
-        let ReflectBuilder { client, range, page_entries, subscriber_changes, .. } = self;
-        ReflectBuilder { client, range, page_entries, decode: Arc::new(decode), subscriber_changes }
-    }
-
-    /// Sets the maximum number of pairs per request of a list; see
-    /// [`ListBuilder::page_entries`](crate::request::ListBuilder::page_entries).
-    pub fn page_entries(mut self, entries: usize) -> Self {
-        self.page_entries = entries;
-        self
-    }
-
-    /// Sets the number of changes queued for each subscriber; 1,024 by default. A subscriber that falls further behind
-    /// receives [`SubscriptionItem::Lagged`](crate::SubscriptionItem::Lagged).
-    pub fn subscriber_changes(mut self, changes: usize) -> Self {
-        self.subscriber_changes = changes.max(1);
-        self
+        let decode = move |pair| Entry::decode(pair, |pair| decode(pair).map_err(Into::into));
+        ReflectBuilder { client: self.client, range: self.range, decode: Arc::new(decode), pair: Entry::pair }
     }
 
     /// Starts the reflector on the client's runtime.

@@ -11,13 +11,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::reason::Reason;
 use crate::reflector::ReflectBuilder;
-use crate::reflector::entry::Slot;
 use crate::reflector::shared::SharedCopy;
 use crate::reflector::store::Store;
 use crate::reflector::task::Task;
 use crate::transport::within;
 use crate::{
-    DecodeError, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, Pair, ReflectorStatus, Result, Revision, Snapshot,
+    DecodeError, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, ReflectorStatus, Result, Revision, Snapshot,
 };
 
 /// In-memory copy of a range of keys, in key order; see [`Client::reflect`](crate::Client::reflect).
@@ -26,22 +25,20 @@ use crate::{
 /// [`Subscription`](crate::Subscription) is dropped.
 ///
 /// - The copy always equals the store at one revision, never a mixture of several.
-/// - It is updated by a watch. If the history that the watch needs is gone, because of compaction or because the store
-///   was replaced, the range is listed again and merged: the copy changes from the old revision to the new one
+/// - It [follows](crate::Client::follow) the range. Across a gap, it changes from the old revision to the new one
 ///   atomically, and unchanged pairs are not reported again. Until then the old copy remains available.
 /// - It lags behind the store by the time changes take to arrive, and longer during an outage; see
 ///   [`status`](Self::status). [`wait_for`](Self::wait_for) and [`get_linearizable`](Self::get_linearizable) wait until
 ///   it has caught up.
 /// - Errors that may be temporary, including a denied permission, are reported and retried with exponential backoff. A
 ///   wrong password, an empty range and a closed client are permanent.
-/// - It uses memory for the pairs, detached from the messages in which they arrived; during a merge, for pairs that
-///   differ from the copy; and for each lagging subscriber, for the outdated pairs that it still has.
+/// - It uses memory for the pairs and a second copy of their keys, and during a gap for the pairs that differ.
 pub struct Reflector<V = KeyValue>(Arc<Owner<V>>);
 
 /// Request to wait until a [`Reflector`] has reached a state; see [`Reflector::ready`] and [`Reflector::wait_for`].
 /// Await it to wait for as long as it takes.
 #[must_use = "nothing waits until it is awaited"]
-pub struct ReflectorWait<'a, V: Pair = KeyValue> {
+pub struct ReflectorWait<'a, V = KeyValue> {
     reflector: &'a Reflector<V>,
     /// `None` to wait only for the first complete list.
     revision: Option<Revision>,
@@ -54,9 +51,12 @@ struct Owner<V> {
     _task: AbortOnDropHandle<()>,
 }
 
-impl<V: Pair> Reflector<V> {
-    pub(super) fn start(options: ReflectBuilder<V>) -> Reflector<V> {
-        let shared = Arc::new(SharedCopy::new());
+impl<V> Reflector<V> {
+    pub(super) fn start(options: ReflectBuilder<V>) -> Reflector<V>
+    where
+        V: Send + Sync + 'static,
+    {
+        let shared = Arc::new(SharedCopy::new(options.pair));
         let task = options.client.core.runtime().spawn(Task::new(options.clone(), shared.clone()).run());
         Reflector(Arc::new(Owner { options, shared, _task: AbortOnDropHandle::new(task) }))
     }
@@ -140,10 +140,10 @@ impl<V: Pair> Reflector<V> {
         within(self.options().client.core.call_timeout, caught_up).await.ok_or_else(|| {
             Error::with(ErrorKind::DeadlineExceeded, format!("the copy has not reached revision {}", now.revision()))
         })??;
-        match self.shared().read().slot(&key) {
-            None => Ok(None),
-            Some(Slot::Valid(value)) => Ok(Some(value.clone())),
-            Some(Slot::Invalid { error, .. }) => Err(error.clone().into()),
+        let store = self.shared().read();
+        match store.invalid.get(&key) {
+            Some(error) => Err(error.clone().into()),
+            None => Ok(store.get(&key).cloned()),
         }
     }
 
@@ -152,7 +152,7 @@ impl<V: Pair> Reflector<V> {
     async fn caught_up(&self, key: &Bytes, modified: Option<Revision>, revision: Revision) -> Result<()> {
         let shared = self.shared();
         let same = |store: &Store<V>| {
-            let mine = store.slot(key).map(|slot| slot.pair().mod_revision());
+            let mine = store.modified(key);
             mine == modified || mine > Some(revision)
         };
         let _waiting = shared.waiters.wait_for(revision);
@@ -180,7 +180,7 @@ impl<V: Pair> Reflector<V> {
         let prefix = prefix.as_ref();
         let store = self.shared().read();
         let from = prefix..;
-        let below = store.range(&from).take_while(|value| value.pair().key().starts_with(prefix));
+        let below = store.range(&from).take_while(|value| (store.pair)(value).key().starts_with(prefix));
         below.cloned().collect()
     }
 
@@ -229,11 +229,11 @@ impl<V: Pair> Reflector<V> {
     /// # }
     /// ```
     pub fn invalid(&self) -> Vec<DecodeError> {
-        self.shared().read().invalid()
+        self.shared().read().invalid.values().cloned().collect()
     }
 }
 
-impl<V: Pair> ReflectorWait<'_, V> {
+impl<V> ReflectorWait<'_, V> {
     /// Sets the maximum time to wait.
     ///
     /// # Errors
@@ -261,7 +261,7 @@ impl<V: Pair> ReflectorWait<'_, V> {
     }
 }
 
-impl<'a, V: Pair> IntoFuture for ReflectorWait<'a, V> {
+impl<'a, V: Send + Sync> IntoFuture for ReflectorWait<'a, V> {
     type Output = Result<()>;
     type IntoFuture = Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
 
@@ -276,9 +276,9 @@ impl<V> Clone for Reflector<V> {
     }
 }
 
-debug_fields!(ReflectorWait<'a, V: Pair> { revision });
+debug_fields!(ReflectorWait<'a, V> { revision });
 
-impl<V: Pair> fmt::Debug for Reflector<V> {
+impl<V> fmt::Debug for Reflector<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reflector").field("range", &self.options().range).field("status", &self.status()).finish()
     }

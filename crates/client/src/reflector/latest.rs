@@ -9,13 +9,13 @@ use tokio::sync::watch;
 use crate::reason::BoxError;
 use crate::reflector::builder::ReflectBuilder;
 use crate::transport::runtime;
-use crate::{Client, Entry, IntoBytes, KeyRange, KeyValue, Pair, Reflector, Result};
+use crate::{Client, Entry, IntoBytes, KeyRange, KeyValue, Result};
 
 /// Request for the latest value of a key; see [`Client::latest`]. Await it to read the current value. Without a server, this
 /// waits indefinitely; use `tokio::time::timeout` to set a limit.
 ///
 /// # Errors
-/// Returns the errors of [`Reflector::ready`], and [`InvalidValue`](crate::ErrorKind::InvalidValue) if the current value can't
+/// Returns the errors of [`Reflector::ready`](crate::Reflector::ready), and [`InvalidValue`](crate::ErrorKind::InvalidValue) if the current value can't
 /// be decoded. To start nevertheless, use [`allow_invalid`](Self::allow_invalid).
 ///
 /// # Cancel safety
@@ -28,7 +28,7 @@ pub struct Latest<V = KeyValue> {
 
 impl Client {
     /// Tracks the value of a key. The returned [`Receiver`](watch::Receiver) contains the latest value, or `None` while
-    /// the key doesn't exist. It is kept up to date in the background, like a [`Reflector`], until all receivers are
+    /// the key doesn't exist. It is kept up to date in the background, like a [`Reflector`](crate::Reflector), until all receivers are
     /// dropped.
     ///
     /// ```no_run
@@ -53,7 +53,7 @@ impl Client {
     }
 }
 
-impl<V: Pair> Latest<V> {
+impl<V: Send + Sync + 'static> Latest<V> {
     /// Decodes the value. If a later value can't be decoded, the receiver keeps the last good one, and the error is
     /// logged; see [`ReflectBuilder::decode`].
     pub fn decode<T, E, F>(self, decode: F) -> Latest<Entry<T>>
@@ -80,14 +80,14 @@ impl<V: Pair> Latest<V> {
         if let Some(error) = now.invalid().first().filter(|_| !self.allow_invalid) {
             return Err(error.clone().into());
         }
-        let (sender, receiver) = watch::channel(now.entries().first().cloned());
+        let (sender, receiver) = watch::channel(now.iter().next().cloned());
         copy.options().client.core.runtime().clone().spawn(async move {
             loop {
                 tokio::select! {
                     () = sender.closed() => return,
-                    change = changes.next() => match change {
-                        Some(Ok(_)) => update(&sender, &copy),
-                        _ => return,
+                    changed = changes.changed() => match changed {
+                        Ok(values) => drop(sender.send_replace(values.into_values().next().flatten())),
+                        Err(_) => return,
                     }
                 }
             }
@@ -96,17 +96,7 @@ impl<V: Pair> Latest<V> {
     }
 }
 
-/// Publishes the value of the copy, if it is another one.
-fn update<V: Pair>(sender: &watch::Sender<Option<Arc<V>>>, copy: &Reflector<V>) {
-    let new = copy.snapshot().entries().first().cloned();
-    sender.send_if_modified(|old| {
-        let is_new = old.as_ref().map(Arc::as_ptr) != new.as_ref().map(Arc::as_ptr);
-        *old = new;
-        is_new
-    });
-}
-
-impl<V: Pair> IntoFuture for Latest<V> {
+impl<V: Send + Sync + 'static> IntoFuture for Latest<V> {
     type Output = Result<watch::Receiver<Option<Arc<V>>>>;
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::reflector::status::SyncState;
 use crate::reflector::store::Store;
-use crate::{Error, Pair, Result, Revision};
+use crate::{Error, KeyValue, Result, Revision};
 
 pub(super) struct SharedCopy<V> {
     store: RwLock<Store<V>>,
@@ -31,10 +31,10 @@ pub(super) struct Waiting<'a> {
     revision: Revision,
 }
 
-impl<V: Pair> SharedCopy<V> {
-    pub(super) fn new() -> SharedCopy<V> {
+impl<V> SharedCopy<V> {
+    pub(super) fn new(pair: fn(&V) -> &KeyValue) -> SharedCopy<V> {
         SharedCopy {
-            store: RwLock::new(Store::new()),
+            store: RwLock::new(Store::new(pair)),
             state: watch::Sender::new(SyncState::new(Instant::now())),
             waiters: Waiters::default(),
         }
@@ -56,7 +56,7 @@ impl<V: Pair> SharedCopy<V> {
     pub(super) fn publish(&self, change: impl FnOnce(&mut SyncState)) {
         let (revision, len, invalid) = {
             let store = self.read();
-            (store.revision(), store.len(), store.invalid_len())
+            (store.revision(), store.len(), store.invalid.len())
         };
         self.state.send_modify(|state| {
             state.revision = revision;
@@ -64,16 +64,6 @@ impl<V: Pair> SharedCopy<V> {
             state.invalid = invalid;
             change(state);
         });
-    }
-
-    /// Records that updates arrive.
-    pub(super) fn in_sync(&self) {
-        self.publish(|state| state.outage = None);
-    }
-
-    /// Records that updates stopped arriving at `since`.
-    pub(super) fn out_of_sync(&self, error: Option<Error>, since: Instant) {
-        self.publish(|state| state.out_of_sync(error, since));
     }
 
     /// Ends the reflector. Only the first reason is kept.
@@ -84,7 +74,7 @@ impl<V: Pair> SharedCopy<V> {
         self.write().end(error.clone());
         let now = Instant::now();
         self.publish(|state| {
-            state.out_of_sync(Some(error.clone()), now);
+            state.failed(error.clone(), now);
             state.ended = Some(error);
         });
     }

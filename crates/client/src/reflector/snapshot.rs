@@ -1,7 +1,6 @@
-use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use crate::{DecodeError, KeyValue, Pair, Revision};
+use crate::{DecodeError, KeyValue, Revision};
 
 /// The content of a [`Reflector`](crate::Reflector) or a [`Collection`](crate::typed::Collection) at one revision, in key
 /// order.
@@ -10,12 +9,18 @@ pub struct Snapshot<V = KeyValue> {
     entries: Vec<Arc<V>>,
     invalid: Vec<DecodeError>,
     revision: Revision,
+    pair: fn(&V) -> &KeyValue,
 }
 
-impl<V: Pair> Snapshot<V> {
+impl<V> Snapshot<V> {
     /// Creates a snapshot of entries and errors, both in key order.
-    pub(crate) fn new(entries: Vec<Arc<V>>, invalid: Vec<DecodeError>, revision: Revision) -> Snapshot<V> {
-        Snapshot { entries, invalid, revision }
+    pub(crate) fn new(
+        entries: Vec<Arc<V>>,
+        invalid: Vec<DecodeError>,
+        revision: Revision,
+        pair: fn(&V) -> &KeyValue,
+    ) -> Snapshot<V> {
+        Snapshot { entries, invalid, revision, pair }
     }
 
     /// Returns the revision; [`Revision::ZERO`] if the copy was not complete yet, in which case the snapshot is empty.
@@ -25,7 +30,7 @@ impl<V: Pair> Snapshot<V> {
 
     /// Returns one key.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&Arc<V>> {
-        let at = self.entries.binary_search_by(|entry| entry.pair().key().as_ref().cmp(key.as_ref())).ok()?;
+        let at = self.entries.binary_search_by(|entry| (self.pair)(entry).key().as_ref().cmp(key.as_ref())).ok()?;
         self.entries.get(at)
     }
 
@@ -36,32 +41,10 @@ impl<V: Pair> Snapshot<V> {
         self.get(key).is_some() || is_invalid()
     }
 
-    /// Returns all entries in key order.
-    pub fn entries(&self) -> &[Arc<V>] {
-        &self.entries
-    }
-
     /// Returns the errors of keys with a value that can't be decoded, in key order. These keys exist, even those without
     /// an entry because none of their values was valid.
     pub fn invalid(&self) -> &[DecodeError] {
         &self.invalid
-    }
-
-    /// Returns the entries between two keys.
-    pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> &[Arc<V>] {
-        let below = |key: &K| self.entries.partition_point(|entry| entry.pair().key() < key.as_ref());
-        let up_to = |key: &K| self.entries.partition_point(|entry| entry.pair().key() <= key.as_ref());
-        let start = match range.start_bound() {
-            Bound::Included(key) => below(key),
-            Bound::Excluded(key) => up_to(key),
-            Bound::Unbounded => 0,
-        };
-        let end = match range.end_bound() {
-            Bound::Included(key) => up_to(key),
-            Bound::Excluded(key) => below(key),
-            Bound::Unbounded => self.entries.len(),
-        };
-        self.entries.get(start..end).unwrap_or_default()
     }
 
     /// Iterates over all entries in key order.
@@ -91,6 +74,6 @@ impl<'a, V> IntoIterator for &'a Snapshot<V> {
 
 impl<V> Clone for Snapshot<V> {
     fn clone(&self) -> Self {
-        Snapshot { entries: self.entries.clone(), invalid: self.invalid.clone(), revision: self.revision }
+        Snapshot { entries: self.entries.clone(), invalid: self.invalid.clone(), ..*self }
     }
 }

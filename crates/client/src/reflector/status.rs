@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::{Error, ErrorKind, Revision};
+use crate::{Error, Revision};
 
 /// Status of a [`Reflector`](crate::Reflector).
 #[derive(Clone, Debug)]
@@ -40,12 +40,13 @@ pub(super) struct SyncState {
 #[derive(Debug)]
 pub(super) struct Outage {
     since: Instant,
-    error: Option<Error>,
+    /// The last failure, unless it may pass by itself.
+    refusal: Option<Error>,
 }
 
 impl SyncState {
     pub(super) fn new(now: Instant) -> SyncState {
-        SyncState { outage: Some(Outage { since: now, error: None }), ..SyncState::default() }
+        SyncState { outage: Some(Outage { since: now, refusal: None }), ..SyncState::default() }
     }
 
     /// Returns whether a complete list was read.
@@ -57,24 +58,28 @@ impl SyncState {
     pub(super) fn listed(&mut self) {
         self.lists += 1;
         if let Some(outage) = &mut self.outage {
-            outage.error = None;
+            outage.refusal = None;
         }
     }
 
-    /// Records that updates stopped arriving at `since`.
-    pub(super) fn out_of_sync(&mut self, error: Option<Error>, since: Instant) {
-        let outage = self.outage.get_or_insert(Outage { since, error: None });
-        if let Some(error) = error {
-            outage.error = Some(error.clone());
-            self.last_error = Some(error);
-        }
+    /// Records that updates stopped arriving at `since`, and will resume by themselves.
+    pub(super) fn interrupted(&mut self, error: Option<Error>, since: Instant) {
+        let since = self.outage.take().map_or(since, |outage| outage.since);
+        self.outage = Some(Outage { since, refusal: None });
+        self.last_error = error.or(self.last_error.take());
+    }
+
+    /// Records that a call has failed.
+    pub(super) fn failed(&mut self, error: Error, now: Instant) {
+        let since = self.outage.take().map_or(now, |outage| outage.since);
+        self.outage = Some(Outage { since, refusal: (!error.is_retryable()).then(|| error.clone()) });
+        self.last_error = Some(error);
     }
 
     /// Returns the error that callers waiting for the copy should receive: the reflector has ended, or lacks a
     /// permission. Temporary failures don't count.
     pub(super) fn refusal(&self) -> Option<&Error> {
-        let error = self.outage.as_ref().and_then(|outage| outage.error.as_ref());
-        self.ended.as_ref().or(error.filter(|error| !passes(error)))
+        self.ended.as_ref().or_else(|| self.outage.as_ref()?.refusal.as_ref())
     }
 
     pub(super) fn status(&self, now: Instant) -> ReflectorStatus {
@@ -88,15 +93,4 @@ impl SyncState {
             ended: self.ended.is_some(),
         }
     }
-}
-
-/// Returns whether a new list is necessary. That includes a revision that is too large for a message, since a list is
-/// read in pages.
-pub(super) fn needs_list(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Compacted | ErrorKind::HistoryReset | ErrorKind::TooLarge)
-}
-
-/// Returns whether an error can resolve itself without intervention.
-fn passes(error: &Error) -> bool {
-    error.is_retryable() || needs_list(error)
 }

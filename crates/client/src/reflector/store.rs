@@ -1,243 +1,183 @@
-//! The copy and the queues of its subscribers. Free of I/O.
+//! The copy, and what its subscribers have yet to take. Free of I/O.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use stentor_proto::bug;
 
-use crate::reflector::change_queue::ChangeQueue;
-use crate::reflector::entry::{Decoded, Slot};
-use crate::{Change, Changes, DecodeError, Error, KeyValue, Pair, Revision, Snapshot, SubscriptionItem};
+use crate::{DecodeError, Error, KeyValue, Result, Revision, Snapshot};
 
-/// Content of a range at one revision. All updates are atomic, including updates by a list.
+/// Maximum number of single writes that are kept for a subscriber.
+const WRITES: usize = 1024;
+
+/// Content of a range at one revision.
 pub(super) struct Store<V> {
-    slots: BTreeMap<Bytes, Slot<V>>,
-    /// Number of keys with an invalid current value.
-    invalid: usize,
-    /// Number of keys that never had a valid value.
-    without_value: usize,
+    /// The last good value of each key.
+    values: BTreeMap<Bytes, Arc<V>>,
+    /// Keys whose current value can't be decoded.
+    pub(super) invalid: BTreeMap<Bytes, DecodeError>,
+    pub(super) pair: fn(&V) -> &KeyValue,
     /// Zero until the first list.
     revision: Revision,
-    queues: BTreeMap<SubscriberId, ChangeQueue<V>>,
+    subscribers: BTreeMap<SubscriberId, Subscriber>,
     next_subscriber: SubscriberId,
     ended: Option<Error>,
 }
 
 pub(super) type SubscriberId = u64;
 
-/// Effect of an event on the copy.
+/// Effect of an update on the copy.
 pub(super) enum Op<V> {
-    Put(Decoded<V>),
+    Put(V),
+    Invalid(DecodeError),
     Delete(Bytes),
 }
 
-impl<V: Pair> Store<V> {
-    pub(super) fn new() -> Store<V> {
+/// Where changes come from.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Source {
+    Revision,
+    List,
+}
+
+#[derive(Default)]
+struct Subscriber {
+    /// Keys that have changed, and whether the subscriber has them. Bounded by its keys plus those of the copy.
+    changed: BTreeMap<Bytes, bool>,
+    writes: Vec<(Bytes, Revision)>,
+    has_missed_writes: bool,
+    waker: Option<Waker>,
+}
+
+/// What has changed since a subscriber last asked.
+pub(crate) struct Changed<V> {
+    /// The current values; `None` for deleted keys.
+    pub(crate) values: BTreeMap<Bytes, Option<Arc<V>>>,
+    /// The writes that led to them; `None` after a gap, or if there were too many.
+    pub(crate) writes: Option<Vec<(Bytes, Revision)>>,
+}
+
+impl<V> Store<V> {
+    pub(super) fn new(pair: fn(&V) -> &KeyValue) -> Store<V> {
         Store {
-            slots: BTreeMap::new(),
-            invalid: 0,
-            without_value: 0,
+            values: BTreeMap::new(),
+            invalid: BTreeMap::new(),
+            pair,
             revision: Revision::ZERO,
-            queues: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
             next_subscriber: 0,
             ended: None,
         }
     }
 
-    // Updates.
-
-    /// Applies all changes of one revision.
-    pub(super) fn apply(&mut self, revision: Revision, ops: Vec<Op<V>>) {
-        if revision <= self.revision {
-            return;
+    /// Moves the copy to a revision, which is a lower one if the store went back in time.
+    pub(super) fn apply(&mut self, ops: Vec<Op<V>>, revision: Revision, source: Source) {
+        self.revision = revision;
+        for op in ops {
+            match op {
+                Op::Put(value) => self.set((self.pair)(&value).key().clone(), Some(Arc::new(value))),
+                Op::Invalid(error) => drop(self.invalid.insert(error.pair().key().clone(), error)),
+                Op::Delete(key) => self.set(key, None),
+            }
         }
-        let changes: Vec<_> = ops
-            .into_iter()
-            .filter_map(|op| match op {
-                Op::Put(decoded) => Some(self.put(decoded)),
-                Op::Delete(key) => self.remove(&key),
-            })
-            .collect();
-        self.revision = revision;
-        self.notify_subscribers(&Changes::of_revision(changes, revision));
+        for subscriber in self.subscribers.values_mut() {
+            subscriber.has_missed_writes |= source == Source::List;
+        }
+        self.wake();
     }
 
-    /// Advances the revision if nothing else has changed up to it.
-    pub(super) fn progress(&mut self, revision: Revision) {
-        self.revision = self.revision.max(revision);
+    fn set(&mut self, key: Bytes, value: Option<Arc<V>>) {
+        self.invalid.remove(&key);
+        // Inserting alone would keep the old key, which shares its memory with the old value.
+        let existed = self.values.remove(&key).is_some();
+        for subscriber in self.subscribers.values_mut() {
+            let has_key = *subscriber.changed.entry(key.clone()).or_insert(existed);
+            if !has_key && value.is_none() {
+                subscriber.changed.remove(&key);
+            }
+            if subscriber.writes.len() < WRITES {
+                subscriber.writes.push((key.clone(), self.revision));
+            } else {
+                subscriber.has_missed_writes = true;
+            }
+        }
+        self.values.extend(value.map(|value| (key, value)));
     }
 
-    /// Applies the difference to a complete list. The revision of the list may be below that of the copy, if the store
-    /// was replaced.
-    pub(super) fn replace(&mut self, removed: Vec<Bytes>, put: Vec<Decoded<V>>, revision: Revision) {
-        let mut changes: Vec<_> = removed.iter().filter_map(|key| self.remove(key)).collect();
-        changes.extend(put.into_iter().map(|decoded| self.put(decoded)));
-        self.revision = revision;
-        self.notify_subscribers(&Changes::difference(changes, revision));
-    }
-
-    /// Ends all subscriptions, after the changes that are still queued.
+    /// Ends all subscriptions, after the changes that they have not taken yet.
     pub(super) fn end(&mut self, error: Error) {
         self.ended.get_or_insert(error);
-        self.queues.values_mut().filter_map(|queue| queue.waker.take()).for_each(std::task::Waker::wake);
+        self.wake();
     }
 
-    fn put(&mut self, decoded: Decoded<V>) -> Change<V> {
-        match decoded {
-            Ok(new) => {
-                let key = new.pair().key().clone();
-                let old = self.take_slot(&key).and_then(|slot| slot.value().cloned());
-                self.slots.insert(key, Slot::Valid(new.clone()));
-                match old {
-                    Some(old) => Change::Updated { old, new },
-                    None => Change::Added(new),
-                }
-            }
-            Err(error) => {
-                let key = error.pair().key().clone();
-                let last_good = self.take_slot(&key).and_then(|slot| slot.value().cloned());
-                self.invalid += 1;
-                self.without_value += usize::from(last_good.is_none());
-                self.slots.insert(key.clone(), Slot::Invalid { error: error.clone(), last_good: last_good.clone() });
-                Change::Invalid { key, last_good, error }
-            }
-        }
+    fn wake(&mut self) {
+        self.subscribers.values_mut().filter_map(|subscriber| subscriber.waker.take()).for_each(Waker::wake);
     }
 
-    fn remove(&mut self, key: &Bytes) -> Option<Change<V>> {
-        let old = self.take_slot(key)?.value()?.clone();
-        Some(Change::Removed(old))
-    }
-
-    fn take_slot(&mut self, key: &Bytes) -> Option<Slot<V>> {
-        let slot = self.slots.remove(key)?;
-        self.invalid -= usize::from(slot.error().is_some());
-        self.without_value -= usize::from(slot.value().is_none());
-        Some(slot)
-    }
-
-    fn notify_subscribers(&mut self, changes: &Changes<V>) {
-        if !changes.is_empty() {
-            self.queues.values_mut().for_each(|queue| queue.push(changes));
-        }
-    }
-
-    // Subscribers.
-
-    /// Returns the current content, and registers a queue for all later changes.
-    pub(super) fn subscribe(&mut self, limit: usize) -> (SubscriberId, Snapshot<V>) {
+    /// Returns the current content, and collects all later changes.
+    pub(super) fn subscribe(&mut self) -> (SubscriberId, Snapshot<V>) {
         let id = self.next_subscriber;
         self.next_subscriber += 1;
-        self.queues.insert(id, ChangeQueue::new(limit));
+        self.subscribers.insert(id, Subscriber::default());
         (id, self.snapshot())
     }
 
     pub(super) fn unsubscribe(&mut self, id: SubscriberId) {
-        self.queues.remove(&id);
+        self.subscribers.remove(&id);
     }
 
-    /// Returns the next item of a subscriber. An error is the last one.
-    pub(super) fn poll_take(
-        &mut self,
-        id: SubscriberId,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<SubscriptionItem<V>, Error>>> {
-        let Store { slots, queues, revision, ended, .. } = self;
-        let Some(queue) = queues.get_mut(&id) else {
-            bug!("subscriber {id} has no queue");
-            return Poll::Ready(Some(Err(Error::internal())));
-        };
-        if let Some(item) = queue.take(*revision, slots) {
-            return Poll::Ready(Some(Ok(item)));
+    pub(super) fn poll_take(&mut self, id: SubscriberId, cx: &Context<'_>) -> Poll<Result<Changed<V>>> {
+        let subscriber = self.subscribers.entry(id).or_default();
+        let Subscriber { changed, writes, has_missed_writes, .. } = std::mem::take(subscriber);
+        if changed.is_empty() && !has_missed_writes {
+            subscriber.waker = Some(cx.waker().clone());
+            return self.ended.clone().map_or(Poll::Pending, |error| Poll::Ready(Err(error)));
         }
-        if let Some(error) = ended {
-            return Poll::Ready(Some(Err(error.clone())));
-        }
-        if !queue.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-            queue.waker = Some(cx.waker().clone());
-        }
-        Poll::Pending
+        let values = changed.keys().map(|key| (key.clone(), self.get(key).cloned())).collect();
+        Poll::Ready(Ok(Changed { values, writes: (!has_missed_writes).then_some(writes) }))
     }
-
-    // Reads.
 
     pub(super) fn revision(&self) -> Revision {
         self.revision
     }
 
     pub(super) fn len(&self) -> usize {
-        self.slots.len() - self.without_value
+        self.values.len()
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&Arc<V>> {
-        self.slots.get(key)?.value()
+        self.values.get(key)
     }
 
-    /// Returns the state of a key, even if it never had a valid value.
-    pub(super) fn slot(&self, key: &[u8]) -> Option<&Slot<V>> {
-        self.slots.get(key)
+    /// Returns the revision of a key's current value, even if that can't be decoded.
+    pub(super) fn modified(&self, key: &[u8]) -> Option<Revision> {
+        let pair = match self.invalid.get(key) {
+            Some(error) => error.pair(),
+            None => (self.pair)(self.get(key)?),
+        };
+        Some(pair.mod_revision())
     }
 
-    pub(super) fn range<K: AsRef<[u8]>>(&self, range: &impl RangeBounds<K>) -> impl Iterator<Item = &Arc<V>> {
+    pub(super) fn range<'a, K: AsRef<[u8]> + 'a>(&'a self, range: &'a impl RangeBounds<K>) -> impl Iterator<Item = &'a Arc<V>> {
         let start = range.start_bound().map(AsRef::as_ref);
         let end = range.end_bound().map(AsRef::as_ref);
-        // The map would panic for an inverted range.
-        let upside_down = match (start, end) {
-            (Bound::Excluded(start), Bound::Excluded(end)) => start >= end,
-            (Bound::Included(start) | Bound::Excluded(start), Bound::Included(end) | Bound::Excluded(end)) => {
-                start > end
-            }
-            _ => false,
-        };
-        let inside = (!upside_down).then(|| self.slots.range::<[u8], _>((start, end)));
-        inside.into_iter().flatten().filter_map(|(_, slot)| slot.value())
+        // The map would panic if it got both bounds of an inverted range.
+        let from = self.values.range::<[u8], _>((start, Bound::Unbounded));
+        from.take_while(move |(key, _)| RangeBounds::<[u8]>::contains(&(Bound::Unbounded, end), &key[..]))
+            .map(|(_, value)| value)
     }
 
-    /// Iterates over all slots after a key, or over all slots.
-    pub(super) fn after(&self, key: Option<&Bytes>) -> impl Iterator<Item = (&Bytes, &Slot<V>)> {
-        let start = key.map_or(Bound::Unbounded, Bound::Excluded);
-        self.slots.range::<Bytes, _>((start, Bound::Unbounded))
-    }
-
-    /// Returns whether the copy has exactly these pairs, which are in key order. Compares their revisions instead of their
-    /// values.
+    /// Returns whether the copy has exactly these pairs. Compares their revisions instead of their values.
     pub(super) fn has_same(&self, pairs: &[KeyValue]) -> bool {
-        let same = |(slot, pair): (&Slot<V>, &KeyValue)| {
-            let mine = slot.pair();
-            mine.mod_revision() == pair.mod_revision() && mine.key() == pair.key()
-        };
-        self.slots.len() == pairs.len() && self.slots.values().zip(pairs).all(same)
+        let without_value = self.invalid.keys().filter(|key| self.get(key).is_none()).count();
+        self.len() + without_value == pairs.len()
+            && pairs.iter().all(|pair| self.modified(pair.key()) == Some(pair.mod_revision()))
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<V> {
-        let mut entries = Vec::with_capacity(self.len());
-        entries.extend(self.slots.values().filter_map(|slot| slot.value().cloned()));
-        Snapshot::new(entries, self.invalid(), self.revision)
-    }
-
-    /// Returns the errors of all keys with an invalid value, in key order.
-    pub(super) fn invalid(&self) -> Vec<DecodeError> {
-        if self.invalid == 0 {
-            return Vec::new();
-        }
-        self.slots.values().filter_map(|slot| slot.error().cloned()).collect()
-    }
-
-    pub(super) fn invalid_len(&self) -> usize {
-        self.invalid
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    impl<V> Store<V> {
-        pub(in crate::reflector) fn queue(&self, id: SubscriberId) -> Option<&ChangeQueue<V>> {
-            self.queues.get(&id)
-        }
+        let entries = self.values.values().cloned().collect();
+        Snapshot::new(entries, self.invalid.values().cloned().collect(), self.revision, self.pair)
     }
 }

@@ -1,169 +1,99 @@
-//! Maintains the copy: reads a list, watches all later changes, and reads a new list if the history is gone.
+//! Applies the updates of a [`Follow`](crate::Follow) to the copy.
 
+use std::convert::Infallible;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use bytes::Bytes;
+use tokio::time::Instant;
 
-use crate::kv::ReadPoint;
+use crate::follow::Report;
 use crate::reason::describe;
-use crate::reflector::entry::Decoded;
-use crate::reflector::relist::Relist;
+use crate::reflector::ReflectBuilder;
 use crate::reflector::shared::SharedCopy;
-use crate::reflector::store::Op;
-use crate::reflector::{ReflectBuilder, status};
-use crate::transport::{Backoff, Pauses, Random, sleep_until};
-use crate::{
-    Batch, Error, ErrorKind, EventKind, Interruption, KeyValue, Pair, Result, Revision, Watch, WatchEvent, WatchItem,
-};
-
-/// Maximum delay after a failure.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-
-/// Time in sync after which delays start again at the minimum.
-const HEALTHY: Duration = Duration::from_secs(30);
+use crate::reflector::status::SyncState;
+use crate::reflector::store::{Op, Source};
+use crate::transport::sleep_until;
+use crate::{Error, KeyValue, Result, Update, WatchControl};
 
 /// Interval at which the server is asked for its progress while a caller waits: the first one, and the maximum.
 const FIRST_DELAY: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) struct Task<V: Pair> {
+pub(super) struct Task<V> {
     options: ReflectBuilder<V>,
-    /// Point of the latest list.
-    list: ReadPoint,
-    pauses: Pauses,
-    random: Random,
     shared: Arc<SharedCopy<V>>,
+    /// Changes since the last mark. Readers must not see a part of them.
+    staged: Vec<Op<V>>,
+    source: Source,
+    watch: Option<WatchControl>,
 }
 
-impl<V: Pair> Task<V> {
+impl<V> Task<V> {
     pub(super) fn new(options: ReflectBuilder<V>, shared: Arc<SharedCopy<V>>) -> Task<V> {
-        let random = options.client.core.fork_random();
-        let list = Revision::ZERO.into();
-        let pauses = Backoff::default().longest(LONGEST_PAUSE).start();
-        Task { options, list, pauses, random, shared }
+        Task { options, shared, staged: Vec::new(), source: Source::List, watch: None }
     }
 
     pub(super) async fn run(mut self) {
-        // True if the copy can be updated by a watch.
-        let mut can_watch = false;
-        loop {
-            let error = if can_watch {
-                self.watch().await
-            } else {
-                match self.list().await {
-                    Ok(()) => {
-                        can_watch = true;
-                        continue;
-                    }
-                    Err(error) => error,
-                }
-            };
-            if error.is_final() {
-                return self.shared.end(error);
-            }
-            can_watch &= !status::needs_list(&error);
-            let pause = self.pauses.after_failure(&mut self.random);
-            tracing::debug!(range = ?self.options.range, %error, ?pause, list = !can_watch, "reflector is out of sync");
-            self.shared.out_of_sync(Some(error), Instant::now());
-            sleep(pause).await;
-        }
+        let Err(error) = self.follow().await;
+        self.shared.end(error);
     }
 
-    /// Updates the copy with a new list.
-    async fn list(&mut self) -> Result<()> {
-        let ReflectBuilder { client, range, page_entries, .. } = &self.options;
-        let mut pages = client.list(range.clone()).page_entries(*page_entries).pages();
-        let mut relist = Relist::new();
-        while let Some(page) = pages.next().await {
-            // The store must not be locked during an await, or while the program's decoder runs.
-            let differs = relist.page(&self.shared.read(), page?);
-            let differs = differs.map_err(|error| Error::with(ErrorKind::Protocol, error.to_string()))?;
-            relist.put(differs.iter().map(|pair| self.decode(pair)));
-        }
-        if pages.revision() == Revision::ZERO {
-            return Err(Error::with(ErrorKind::InvalidArgument, "the range is empty"));
-        }
-        self.list = (&pages).into();
-        relist.apply(&mut self.shared.write(), pages.revision());
-        self.shared.publish(status::SyncState::listed);
-        Ok(())
-    }
-
-    /// Updates the copy with a watch, until that fails.
-    async fn watch(&mut self) -> Error {
-        let revision = self.shared.read().revision();
-        let watch = self.options.client.watch(self.options.range.clone()).after(ReadPoint { revision, ..self.list });
-        let mut watch = match watch.progress().notices().await {
-            Ok(watch) => watch,
-            Err(error) => return error,
-        };
-        self.shared.in_sync();
-        let since = Instant::now();
-        let error = self.process_watch(&mut watch).await;
-        if since.elapsed() >= HEALTHY {
-            self.pauses.reset();
-        }
-        error
-    }
-
-    async fn process_watch(&self, watch: &mut Watch) -> Error {
-        let control = watch.control();
+    async fn follow(&mut self) -> Result<Infallible> {
+        let mut follow = self.options.client.follow(self.options.range.clone());
         let mut progress = ProgressRequests::default();
         loop {
             tokio::select! {
-                item = watch.next() => match item {
-                    Some(Ok(item)) => self.take(item),
-                    Some(Err(error)) => return error,
-                    None => return Error::closed(),
-                },
+                report = poll_fn(|cx| follow.reports().poll_next(cx)) => self.take(report.ok_or_else(Error::closed)??),
                 () = self.shared.waiters.added.notified() => progress.schedule_soon(),
-                () = progress.due() => control.request_progress(),
+                () = progress.due() => self.watch.iter().for_each(WatchControl::request_progress),
             }
-            progress.update(self.shared.waiters.is_beyond(self.shared.read().revision()));
+            progress.update(self.watch.is_some() && self.shared.waiters.is_beyond(self.shared.read().revision()));
         }
     }
 
-    fn take(&self, item: WatchItem) {
-        match item {
-            WatchItem::Events(batch) => self.apply(&batch),
-            WatchItem::Progress(revision) => self.shared.write().progress(revision),
-            WatchItem::Interrupted(Interruption::Broken { error, since }) => {
-                return self.shared.out_of_sync(Some(error), since.into());
+    fn take(&mut self, report: Report) {
+        match report {
+            Report::Updates(updates) => {
+                updates.into_iter().for_each(|(update, _)| self.update(update));
+                self.shared.publish(|_| {});
             }
-            WatchItem::Interrupted(Interruption::SlowConsumer | Interruption::Moved) => {
-                return self.shared.out_of_sync(None, Instant::now());
+            Report::Watching(watch) => {
+                self.watch = Some(watch);
+                self.shared.publish(|state| state.outage = None);
             }
-            WatchItem::Resumed { .. } => {}
-            #[cfg(feature = "raw")]
-            WatchItem::Response(_) => {}
-        }
-        self.shared.in_sync();
-    }
-
-    fn apply(&self, batch: &Batch) {
-        for (revision, events) in batch.revisions() {
-            let ops = events.iter().filter_map(|event| self.op(event)).collect();
-            self.shared.write().apply(revision, ops);
+            Report::Interrupted { error, since } => {
+                self.watch = None;
+                self.shared.publish(|state| state.interrupted(error, since));
+            }
+            Report::Failed(error) => self.shared.publish(|state| state.failed(error, Instant::now())),
         }
     }
 
-    fn op(&self, event: &WatchEvent) -> Option<Op<V>> {
-        match event.kind() {
-            EventKind::Put => Some(Op::Put(self.decode(event.kv()))),
-            EventKind::Delete => Some(Op::Delete(event.kv().key().clone())),
-            _ => None,
+    fn update(&mut self, update: Update) {
+        match update {
+            Update::Put(pair) => self.staged.push(self.decode(&pair)),
+            Update::Delete(pair) => self.staged.push(Op::Delete(Bytes::copy_from_slice(pair.key()))),
+            Update::Gap(_) => self.source = Source::List,
+            Update::Synced(position) => {
+                let source = std::mem::replace(&mut self.source, Source::Revision);
+                self.shared.write().apply(std::mem::take(&mut self.staged), position.revision(), source);
+                if source == Source::List {
+                    self.shared.publish(SyncState::listed);
+                }
+            }
         }
     }
 
-    fn decode(&self, pair: &KeyValue) -> Decoded<V> {
-        let decoded = (self.options.decode)(pair.detached());
-        if let Err(error) = &decoded {
-            let key = self.options.client.namespace.text(error.pair().key());
-            let revision = error.pair().mod_revision();
-            tracing::warn!(key, %revision, reason = %describe(error.reason()), "can't decode a value");
-        }
-        decoded
+    fn decode(&self, pair: &KeyValue) -> Op<V> {
+        let error = match (self.options.decode)(pair.detached()) {
+            Ok(value) => return Op::Put(value),
+            Err(error) => error,
+        };
+        let key = self.options.client.namespace.text(pair.key());
+        tracing::warn!(key, revision = %pair.mod_revision(), reason = %describe(error.reason()), "can't decode a value");
+        Op::Invalid(error)
     }
 }
 
@@ -199,7 +129,7 @@ impl ProgressRequests {
 }
 
 /// If the task ends for any reason, including the end of its runtime, waiting callers receive an error.
-impl<V: Pair> Drop for Task<V> {
+impl<V> Drop for Task<V> {
     fn drop(&mut self) {
         self.shared.end(Error::closed());
     }

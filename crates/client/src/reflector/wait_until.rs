@@ -1,8 +1,8 @@
 //! Waits until the content of a copy meets a condition.
 
-use crate::{Pair, Reflector, Result, Snapshot};
+use crate::{Reflector, Result, Snapshot};
 
-impl<V: Pair> Reflector<V> {
+impl<V> Reflector<V> {
     /// Waits until a condition holds for the content of the copy, and returns that content. The condition is checked when
     /// the copy is complete, and again after changes. Several changes in quick succession may lead to a single check.
     ///

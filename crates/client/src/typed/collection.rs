@@ -10,8 +10,8 @@ use crate::txn::stm::Transaction;
 use crate::txn::{delete, key, put};
 use crate::typed::Codec;
 use crate::{
-    Client, DecodeError, Entry, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision, Snapshot,
-    Swap,
+    Client, DecodeError, Entry, Error, ErrorKind, Follow, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision,
+    Snapshot, Swap,
 };
 
 /// Keys with a common prefix, and values of one type; see `Client::json` and [`Client::collection`]. Cheap to clone.
@@ -315,7 +315,32 @@ impl<T: Send + Sync + 'static> Collection<T> {
                 Err(reason) => invalid.push(DecodeError::new(pair, reason)),
             }
         }
-        Ok(Snapshot::new(entries, invalid, revision))
+        Ok(Snapshot::new(entries, invalid, revision, Entry::pair))
+    }
+
+    /// Yields the existing keys, and then every change; see [`Client::follow`]. A value that can't be decoded is a put of
+    /// an error, and doesn't end the stream.
+    ///
+    /// ```no_run
+    /// # async fn example(limits: stentor_client::typed::Collection<u32>) -> stentor_client::Result<()> {
+    /// use stentor_client::Update;
+    ///
+    /// let mut limits = limits.follow();
+    /// while let Some(update) = limits.next().await {
+    ///     match update? {
+    ///         Update::Put(Ok(limit)) => println!("{:?} is {}", limit.key(), limit.value()),
+    ///         Update::Put(Err(invalid)) => eprintln!("{invalid}"),
+    ///         Update::Delete(limit) => println!("{:?} is gone", limit.key()),
+    ///         Update::Gap(_) | Update::Synced(_) => {}
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn follow(&self) -> Follow<std::result::Result<Entry<T>, DecodeError>> {
+        let codec = self.codec.clone();
+        let decode = move |pair: KeyValue| Entry::decode(pair.detached(), |pair| codec.decode(pair.value()));
+        Follow::new(&self.client, KeyRange::all(), decode)
     }
 
     /// Maintains a local copy of all keys; see [`Client::reflect`]. If a new value can't be decoded, the copy keeps the

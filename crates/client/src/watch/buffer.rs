@@ -62,7 +62,7 @@ enum Entry {
     End(Option<Error>),
 }
 
-/// Maximum number of queued notices.
+/// Number of queued notices beyond which repeated ones are dropped.
 const NOTICES: usize = 16;
 
 /// Result of [`Buffer::poll_next`].
@@ -263,12 +263,18 @@ impl Inner {
     fn notice(&mut self, notice: WatchItem) {
         let resumes = matches!(notice, WatchItem::Resumed { .. });
         // Every reported interruption must be followed by a notice of its end.
-        let fits = if resumes { self.is_interrupted } else { self.notices < NOTICES };
+        let fits = if resumes { self.is_interrupted } else { self.notices < NOTICES || self.ends_with_events() };
         if self.optional_items.notices && fits && !self.abandoned {
             self.is_interrupted = !resumes;
             self.notices += 1;
             self.put(Entry::Notice(notice));
         }
+    }
+
+    /// Returns whether events were queued after the last notice. An interruption is then reported in any case, so that the
+    /// program can check that the store still has them. The limit on events bounds these notices.
+    fn ends_with_events(&self) -> bool {
+        matches!(self.queue.iter().rfind(|entry| !matches!(entry, Entry::Progress(_))), Some(Entry::Batch(..)))
     }
 
     fn listen(&mut self, cx: &Context<'_>) {
@@ -365,6 +371,17 @@ mod tests {
             .map(|item| matches!(item, Ok(WatchItem::Interrupted(_))))
             .collect();
         assert_eq!(notices, [true, false].repeat(NOTICES / 2));
+    }
+
+    #[test]
+    fn an_interruption_between_events_is_always_reported() {
+        let buffer = Buffer::new(100, OptionalItems { progress: false, notices: true });
+        for revision in 1..=50 {
+            buffer.push(batch(revision), 1);
+            buffer.interrupted(Interruption::Moved);
+            buffer.resumed(Endpoint::parse("a:1").unwrap(), Duration::ZERO);
+        }
+        assert_eq!(std::iter::from_fn(|| take(&buffer)?.item).count(), 150);
     }
 
     #[test]

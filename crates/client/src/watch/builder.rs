@@ -71,7 +71,7 @@ impl WatchBuilder {
     /// A [list](crate::Listing) and its [pages](crate::Pages) remember their cluster: if another one answers, the watch
     /// ends with `HistoryReset`. A revision alone doesn't identify its store. If that was replaced, by a backup or
     /// another cluster, and the new one is past this revision, the watch starts in the middle of an unrelated history,
-    /// undetected. If that can happen between two runs of the program, start each run with a list.
+    /// undetected. If that can happen between two runs of the program, use [`Client::follow`].
     pub fn after(mut self, seen: impl Into<ReadPoint>) -> Self {
         let ReadPoint { revision, cluster } = seen.into();
         self.spec.start = Start::After(revision);

@@ -102,8 +102,7 @@ async fn cancelled_watches_leave_no_watcher() {
     assert!(drops >= 1, "{drops}");
     assert_eq!(client.status().watchers, 1);
     drop(watch);
-    let (both, drops) = dropped_everywhere(|| client.list_then_watch(KeyRange::all()), gone).await;
-    assert!(drops >= 1 && both.is_ok(), "{drops}");
+    gone().await;
 }
 
 #[tokio::test(start_paused = true)]

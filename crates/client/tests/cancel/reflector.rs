@@ -1,6 +1,6 @@
 use std::cell::Cell;
 
-use stentor_client::{KeyRange, Result, SubscriptionItem};
+use stentor_client::{KeyRange, Result, Update};
 
 use super::{dropped_everywhere, nothing, polled};
 use crate::harness::{TestServer, soon};
@@ -54,21 +54,38 @@ async fn subscriptions_are_cancel_safe() {
     let mut drops = 0;
     for n in 0..50 {
         // Dropped after it is woken once or twice.
-        let (mut taken, last) = tokio::join!(soon(polled(1 + n % 2, changes.next())), server.put("k", "v"));
+        let (mut taken, last) = tokio::join!(soon(polled(1 + n % 2, changes.changed())), server.put("k", "v"));
         loop {
             match taken {
-                Some(item) => match item.unwrap().unwrap() {
-                    SubscriptionItem::Changes(changes) => revisions.push(changes.revision().get()),
-                    other => panic!("{other:?}"),
-                },
+                Some(values) => {
+                    revisions.extend(values.unwrap().values().flatten().map(|pair| pair.mod_revision().get()))
+                }
                 None => drops += 1,
             }
             if revisions.last() == Some(&last.get()) {
                 break;
             }
-            taken = soon(polled(2, changes.next())).await;
+            taken = soon(polled(2, changes.changed())).await;
         }
     }
     assert_eq!(revisions, (2..=51).collect::<Vec<_>>());
     assert!(drops >= 25, "{drops}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn following_is_cancel_safe() {
+    let server = TestServer::start().await;
+    let mut follow = server.client().follow(KeyRange::all());
+    for _ in 0..10 {
+        assert!(polled(1, follow.next()).await.is_none());
+        let written = server.put("k", "v").await;
+        let mut puts = 0;
+        loop {
+            match soon(polled(2, follow.next())).await.flatten().transpose().unwrap() {
+                Some(Update::Synced(position)) if position.revision() == written => break,
+                update => puts += usize::from(matches!(update, Some(Update::Put(_)))),
+            }
+        }
+        assert_eq!(puts, 1);
+    }
 }

@@ -59,7 +59,7 @@ impl TestServer {
         TestServer::new(Setup::new(&[]).with_seed(number).start().await)
     }
 
-    fn new(server: TestMember) -> TestServer {
+    pub(crate) fn new(server: TestMember) -> TestServer {
         let network = Route::to(server.port());
         let admin = Route::to(server.port()).client();
         TestServer { server, network, listeners: Arc::default(), admin }

@@ -1,6 +1,5 @@
 //! Tests of history by time. The clock of the server is tokio's, which is paused.
 
-mod replay;
 mod restore;
 
 use std::time::Duration;
@@ -70,7 +69,6 @@ async fn moments_outside_of_history_are_refused() {
     server.compact(last).await;
     assert_eq!(history.oldest().await.unwrap().revision, last);
     failed(history.resolve(last.next()).await, ErrorKind::OutsideHistory);
-    failed(history.watch(KeyRange::all(), first).await, ErrorKind::OutsideHistory);
     failed(history.plan_restore(KeyRange::all(), first).await, ErrorKind::OutsideHistory);
 
     let mut scan = history.list(KeyRange::all(), first);

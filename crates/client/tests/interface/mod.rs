@@ -31,7 +31,6 @@ fn calls_outside_of_a_runtime_return_closed() {
     assert_eq!(at_once(client.list(KeyRange::key("a"))), ErrorKind::Closed);
     assert_eq!(at_once(client.txn()), ErrorKind::Closed);
     assert_eq!(at_once(client.watch(KeyRange::all())), ErrorKind::Closed);
-    assert_eq!(at_once(client.list_then_watch(KeyRange::all())), ErrorKind::Closed);
     assert_eq!(at_once(client.lease(Duration::from_secs(10))), ErrorKind::Closed);
     assert_eq!(at_once(client.history().versions("a").read_all()), ErrorKind::Closed);
     assert_eq!(at_once(client.lock("a")), ErrorKind::Closed);

@@ -66,7 +66,10 @@ fn public_types_are_send_and_sync() {
         ListBuilder,
         Listing,
         Pages,
-        ListThenWatch,
+        Follow,
+        Gap,
+        Position,
+        Update,
         Lock,
         LockGuard,
         Alarm,
@@ -83,8 +86,6 @@ fn public_types_are_send_and_sync() {
         Ownership,
         OwnershipLoss,
         KeyRange,
-        Change,
-        Changes,
         DecodeError,
         Latest,
         ReflectorWait<'static>,
@@ -94,7 +95,6 @@ fn public_types_are_send_and_sync() {
         ReflectorStatus,
         Snapshot,
         Subscription,
-        SubscriptionItem,
         EndpointStatus,
         ClientStatus,
         Revision,
@@ -131,11 +131,10 @@ fn public_types_are_send_and_sync() {
         Usage,
         UsageOrder,
         PrefixUsage,
-        ReplayBuilder,
     ];
     {
-        use stentor_client::history::{Difference, History, Moment, Replay, RestorePlan, Scan, Stamp, Version};
-        shared![Difference, History, Moment, Replay, RestorePlan, Scan<Version>, Stamp, Version];
+        use stentor_client::history::{Difference, History, Moment, RestorePlan, Scan, Stamp, Version};
+        shared![Difference, History, Moment, RestorePlan, Scan<Version>, Stamp, Version];
     }
     #[cfg(feature = "tls")]
     shared![Tls];
@@ -149,7 +148,7 @@ fn public_types_are_send_and_sync() {
 #[test]
 fn every_public_type_is_checked() {
     // Values of these are types in the list above.
-    let no_types = ["IntoBytes", "Pair"];
+    let no_types = ["IntoBytes"];
     let exported = include_str!("../../src/lib.rs").split(';').filter_map(|item| item.split("pub use ").nth(1));
     let names = exported.flat_map(|names| names.split(|c: char| !c.is_alphanumeric() && c != '_'));
     let types: BTreeSet<_> = names.filter(|name| name.starts_with(char::is_uppercase)).collect();
@@ -188,7 +187,6 @@ fn futures_are_moved(
     moved(client.count(KeyRange::key("a")));
     moved(Box::leak(Box::new(client.list(KeyRange::key("a")).pages())).next());
     moved(client.watch(KeyRange::key("a")));
-    moved(client.list_then_watch(KeyRange::key("a")));
     moved(client.close());
     moved(client.latest("a"));
     moved(client.list(KeyRange::all()).newest_first());
@@ -258,14 +256,15 @@ fn raw_futures_are_moved(
 #[allow(dead_code)]
 fn streams_are_moved(
     (watch, events, observation): (&'static mut Watch, &'static mut WatchEvents, &'static mut Observation),
-    (copy, subscription): (&'static Reflector, &'static mut Subscription),
+    (follow, copy, subscription): (&'static mut Follow, &'static Reflector, &'static mut Subscription),
     (guard, leads, resigns, t): (LockGuard, &'static Leadership, Leadership, &'static Transaction),
     snapshot: &'static mut Backup,
 ) {
     moved(watch.next());
     moved(events.next());
     moved(observation.next());
-    moved(subscription.next());
+    moved(subscription.changed());
+    moved(follow.next());
     moved(snapshot.next());
     moved(copy.ready());
     moved(copy.wait_for(Revision::FIRST));
@@ -283,14 +282,12 @@ fn streams_are_moved(
 #[allow(dead_code)]
 fn history_futures_are_moved(
     (past, member): (&'static history::History, &'static Member),
-    (replay, plan): (&'static mut history::Replay, &'static mut history::RestorePlan),
+    plan: &'static mut history::RestorePlan,
 ) {
     moved(past.resolve(Revision::FIRST));
     moved(past.oldest());
     moved(past.versions("a").read_all());
-    moved(past.watch(KeyRange::all(), Revision::FIRST));
     moved(past.plan_restore(KeyRange::all(), Revision::FIRST));
-    moved(replay.next());
     moved(plan.apply());
     moved(member.top(""));
 }

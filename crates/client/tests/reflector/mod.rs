@@ -1,18 +1,14 @@
-//! Tests of reflectors, and of lists followed by watches.
+//! Tests of reflectors.
 
 mod replaced;
 
 use std::collections::BTreeMap;
-use std::future::IntoFuture as _;
 use std::num::ParseIntError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use stentor_client::{
-    Change, Changes, ErrorKind, EventKind, KeyRange, KeyValue, Reflector, Revision, Snapshot, Subscription,
-    SubscriptionItem,
-};
+use stentor_client::{ErrorKind, KeyRange, KeyValue, Reflector, Revision, Snapshot, Subscription};
 
 use crate::harness::{Route, TestServer, failed, refusing_server, soon, until};
 
@@ -28,69 +24,27 @@ fn pairs<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String, String> {
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
-/// Formats the changes as `+key`, `~key`, `-key` and `!key`, in order.
+type Changes = BTreeMap<bytes::Bytes, Option<Arc<KeyValue>>>;
+
+/// Formats the changes as `+key` and `-key`.
 fn shape(changes: &Changes) -> Vec<String> {
-    let shape = changes.iter().map(|change| {
-        let sign = match change {
-            Change::Added(_) => '+',
-            Change::Updated { .. } => '~',
-            Change::Removed(_) => '-',
-            Change::Invalid { .. } => '!',
-            _ => '?',
-        };
-        format!("{sign}{}", std::str::from_utf8(change.key()).unwrap())
-    });
-    shape.collect()
+    changes
+        .iter()
+        .map(|(key, pair)| format!("{}{}", if pair.is_some() { '+' } else { '-' }, key.escape_ascii()))
+        .collect()
 }
 
 async fn next_changes(subscription: &mut Subscription) -> Changes {
-    match soon(subscription.next()).await {
-        Some(Ok(SubscriptionItem::Changes(changes))) => changes,
-        other => panic!("not changes: {other:?}"),
-    }
+    soon(subscription.changed()).await.unwrap()
 }
 
-/// Applies changes to a subscriber's state, which must match their previous values.
+/// Applies changes to a subscriber's state.
 fn apply(has: &mut BTreeMap<String, String>, changes: &Changes) {
-    for change in changes {
-        let key = std::str::from_utf8(change.key()).unwrap().to_owned();
-        let before = has.remove(&key);
-        assert_eq!(before, change.before().map(|pair| text(pair).1), "{change:?}");
-        if let Some(after) = change.after() {
-            has.insert(key, text(after).1);
-        }
+    for (key, pair) in changes {
+        let before = has.remove(std::str::from_utf8(key).unwrap());
+        assert!(before.is_some() || pair.is_some(), "{key:?} is deleted, but unknown");
+        has.extend(pair.as_deref().map(text));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn list_then_watch_misses_and_repeats_nothing() {
-    let member = TestServer::of_cluster(1).await;
-    let client = member.other_network().client();
-    for n in 0..125 {
-        member.put(&format!("/a/{n:02}"), "1").await;
-    }
-    let newest = member.put("/b", "not in it").await;
-    let (list, mut watch) = soon(client.list_then_watch(KeyRange::prefix("/a/")).into_future()).await.unwrap();
-    assert_eq!((list.pairs().len(), list.revision()), (125, newest));
-    assert_eq!(watch.position(), Some(newest));
-    member.put("/a/00", "2").await;
-    member.delete("/a/01").await;
-    let mut seen = Vec::new();
-    let mut events = watch_events(&mut watch, 2).await;
-    for event in events.drain(..) {
-        seen.push((event.kind(), event.kv().key_str().unwrap().to_owned(), event.revision().get() - newest.get()));
-    }
-    assert_eq!(seen, [(EventKind::Put, "/a/00".to_owned(), 1), (EventKind::Delete, "/a/01".to_owned(), 2)]);
-}
-
-async fn watch_events(watch: &mut stentor_client::Watch, count: usize) -> Vec<stentor_client::WatchEvent> {
-    let mut events = Vec::new();
-    while events.len() < count {
-        if let stentor_client::WatchItem::Events(batch) = soon(watch.next()).await.unwrap().unwrap() {
-            events.extend(batch);
-        }
-    }
-    events
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,7 +54,7 @@ async fn reflector_reads_match_the_store() {
     for key in ["/a", "/a/1", "/a/2", "/a-b"] {
         member.put(key, "1").await;
     }
-    let copy = client.reflect(KeyRange::segment("/a")).page_entries(2).start();
+    let copy = client.reflect(KeyRange::segment("/a")).start();
     assert_eq!((copy.len(), copy.revision(), copy.is_empty()), (0, Revision::ZERO, true));
     soon(copy.ready()).await.unwrap();
     assert_eq!(contents(&copy.snapshot()), pairs([("/a", "1"), ("/a/1", "1"), ("/a/2", "1")]));
@@ -136,7 +90,7 @@ async fn compaction_during_an_outage_is_resolved_by_a_difference() {
     for key in ["a", "b", "c", "d", "e"] {
         member.put(key, "1").await;
     }
-    let copy = network.client().reflect(KeyRange::all()).page_entries(2).start();
+    let copy = network.client().reflect(KeyRange::all()).start();
     soon(copy.ready()).await.unwrap();
     until(|| copy.status().out_of_sync.is_none()).await;
     let (snapshot, mut changes) = copy.subscribe();
@@ -156,8 +110,8 @@ async fn compaction_during_an_outage_is_resolved_by_a_difference() {
     network.join(member.port());
 
     let difference = next_changes(&mut changes).await;
-    assert_eq!(shape(&difference), ["-c", "-e", "~b", "+bb"]);
-    assert!(difference.is_difference() && difference.revision() == newest);
+    assert_eq!(shape(&difference), ["+b", "+bb", "-c", "-e"]);
+    assert_eq!(copy.revision(), newest);
     let mut has = contents(&snapshot);
     apply(&mut has, &difference);
     assert_eq!(has, pairs([("a", "1"), ("b", "2"), ("bb", "1"), ("d", "1")]));
@@ -171,7 +125,7 @@ async fn compaction_during_an_outage_is_resolved_by_a_difference() {
     assert_eq!((error.kind(), error.compact_revision()), (ErrorKind::Compacted, Some(newest)), "{error}");
     let written = member.put("f", "1").await;
     let next = next_changes(&mut changes).await;
-    assert_eq!((shape(&next), next.revision(), next.is_difference()), (vec!["+f".to_owned()], written, false));
+    assert_eq!((shape(&next), copy.revision()), (vec!["+f".to_owned()], written));
 }
 
 /// Without compaction, the range is not listed again.
@@ -188,7 +142,7 @@ async fn a_disconnect_alone_requires_no_new_list() {
         let written = member.put("a", &round.to_string()).await;
         network.join(member.port());
         let next = next_changes(&mut changes).await;
-        assert_eq!((next.revision(), next.is_difference()), (written, false));
+        assert_eq!((next.len(), copy.revision()), (1, written));
     }
     assert_eq!(copy.status().lists, 1);
 }
@@ -209,14 +163,14 @@ async fn a_replaced_store_is_merged_as_a_difference() {
     network.disconnect();
     network.join(new.port());
     let difference = next_changes(&mut changes).await;
-    assert_eq!(shape(&difference), ["-gone", "+new", "~other"]);
-    assert_eq!((difference.revision(), copy.revision()), (newest, newest));
+    assert_eq!(shape(&difference), ["-gone", "+new", "+other"]);
+    assert_eq!(copy.revision(), newest);
     assert_eq!(contents(&copy.snapshot()), pairs([("new", "1"), ("other", "2")]));
     assert_eq!(copy.status().last_error.unwrap().kind(), ErrorKind::HistoryReset);
     // Updates continue on the new server.
     let written = new.put("new", "2").await;
     let next = next_changes(&mut changes).await;
-    assert_eq!((shape(&next), next.revision(), next.is_difference()), (vec!["~new".to_owned()], written, false));
+    assert_eq!((shape(&next), copy.revision()), (vec!["+new".to_owned()], written));
 }
 
 #[tokio::test(start_paused = true)]
@@ -249,7 +203,7 @@ async fn late_subscribers_receive_a_snapshot_and_all_changes() {
 async fn slow_subscribers_receive_a_difference_and_delay_nobody() {
     let member = TestServer::of_cluster(1).await;
     member.put("old", "1").await;
-    let copy = member.other_network().client().reflect(KeyRange::all()).subscriber_changes(4).start();
+    let copy = member.other_network().client().reflect(KeyRange::all()).start();
     soon(copy.ready()).await.unwrap();
     let (snapshot, mut slow) = copy.subscribe();
     let (_, mut quick) = copy.subscribe();
@@ -257,26 +211,19 @@ async fn slow_subscribers_receive_a_difference_and_delay_nobody() {
     for n in 0..50 {
         let written = member.put(&format!("{:02}", n % 10), &n.to_string()).await;
         let next = next_changes(&mut quick).await;
-        assert_eq!((next.revision(), next.changes().len(), next.is_difference()), (written, 1, false));
+        assert_eq!((copy.revision(), next.len()), (written, 1));
     }
     member.delete("old").await;
     next_changes(&mut quick).await;
-    match soon(slow.next()).await.unwrap().unwrap() {
-        SubscriptionItem::Lagged { changes } => assert_eq!(changes, 51),
-        other => panic!("not told that it fell behind: {other:?}"),
-    }
-    // Changes after the notification are included in the difference.
     let written = member.put("00", "last").await;
     soon(copy.wait_for(written)).await.unwrap();
     let difference = next_changes(&mut slow).await;
-    assert!(difference.is_difference() && difference.revision() == written);
-    assert_eq!(shape(&difference)[..2], ["-old", "+00"]);
-    assert_eq!(difference.changes().len(), 11);
+    assert_eq!(difference.len(), 11);
     apply(&mut has, &difference);
     assert_eq!(has, contents(&copy.snapshot()));
     // Later changes are delivered individually again.
     member.put("00", "and on").await;
-    assert_eq!(shape(&next_changes(&mut slow).await), ["~00"]);
+    assert_eq!(shape(&next_changes(&mut slow).await), ["+00"]);
 }
 
 /// Makes random writes, disconnects and compactions. Afterwards, the copy and the states of its subscribers must equal
@@ -284,7 +231,6 @@ async fn slow_subscribers_receive_a_difference_and_delay_nobody() {
 #[tokio::test(start_paused = true)]
 async fn the_reflector_converges_after_random_faults() {
     let mut lists = 0;
-    let mut lagged = 0;
     let mut breaks = 0;
     for seed in 0..12_u64 {
         let mut random = seed;
@@ -294,7 +240,7 @@ async fn the_reflector_converges_after_random_faults() {
         };
         let member = TestServer::of_cluster(1).await;
         let network = member.other_network();
-        let copy = network.client().reflect(KeyRange::all()).page_entries(3).subscriber_changes(5).start();
+        let copy = network.client().reflect(KeyRange::all()).start();
         let mut subscribers: Vec<(BTreeMap<String, String>, Subscription)> = Vec::new();
         let mut newest = member.put("first", "").await;
         let mut compacted = Revision::ZERO;
@@ -324,7 +270,7 @@ async fn the_reflector_converges_after_random_faults() {
                 }
                 _ => {
                     if let Some((has, changes)) = subscribers.first_mut() {
-                        lagged += take_what_waits(has, changes).await;
+                        take_what_waits(has, changes).await;
                     }
                 }
             }
@@ -335,24 +281,19 @@ async fn the_reflector_converges_after_random_faults() {
         let now: BTreeMap<_, _> = list.into_iter().map(|pair| text(&pair)).collect();
         assert_eq!(contents(&copy.snapshot()), now, "seed {seed}");
         for (mut has, mut changes) in subscribers {
-            lagged += take_what_waits(&mut has, &mut changes).await;
+            take_what_waits(&mut has, &mut changes).await;
             assert_eq!(has, now, "seed {seed}");
         }
         lists += copy.status().lists;
     }
-    assert!(lists > 12 && lagged > 0 && breaks > 0, "{lists} lists, {lagged} lags, {breaks} breaks");
+    assert!(lists > 12 && breaks > 0, "{lists} lists, {breaks} breaks");
 }
 
-/// Applies all available changes, and returns how often the subscriber had lagged.
-async fn take_what_waits(has: &mut BTreeMap<String, String>, changes: &mut Subscription) -> u64 {
-    let mut lagged = 0;
-    while let Ok(item) = tokio::time::timeout(Duration::ZERO, changes.next()).await {
-        match item.unwrap().unwrap() {
-            SubscriptionItem::Changes(changes) => apply(has, &changes),
-            _ => lagged += 1,
-        }
+/// Applies all available changes.
+async fn take_what_waits(has: &mut BTreeMap<String, String>, changes: &mut Subscription) {
+    while let Ok(changed) = tokio::time::timeout(Duration::ZERO, changes.changed()).await {
+        apply(has, &changed.unwrap());
     }
-    lagged
 }
 
 #[tokio::test(start_paused = true)]
@@ -394,33 +335,26 @@ async fn invalid_values_are_reported_and_replace_nothing() {
 
     let (snapshot, mut changes) = copy.subscribe();
     assert_eq!((snapshot.len(), snapshot.invalid().len()), (1, 1));
-    let mut next = async || match soon(changes.next()).await {
-        Some(Ok(SubscriptionItem::Changes(changes))) => changes.changes().to_vec(),
-        other => panic!("not changes: {other:?}"),
+    let mut next = async || {
+        let values = soon(changes.changed()).await.unwrap().into_values();
+        values.map(|entry| entry.map(|entry| **entry)).collect::<Vec<_>>()
     };
     member.put("b", "2").await;
-    assert!(matches!(&next().await[..], [Change::Added(b)] if *b.value() == 2));
-    member.put("b", "nonsense again").await;
-    match &next().await[..] {
-        [Change::Invalid { key, last_good: Some(last_good), error }] => {
-            assert_eq!((&key[..], *last_good.value()), (&b"b"[..], 2));
-            assert_eq!(error.pair().value_str(), Some("nonsense again"));
-        }
-        other => panic!("not one invalid value: {other:?}"),
-    }
+    assert_eq!(next().await, [Some(2)]);
+    soon(copy.wait_for(member.put("b", "nonsense again").await)).await.unwrap();
+    assert_eq!(copy.invalid()[0].pair().value_str(), Some("nonsense again"));
     assert_eq!(copy.get("b").map(|entry| **entry), Some(2));
     assert_eq!((copy.len(), copy.status().invalid), (2, 1));
     // A linearizable read must not return an outdated value.
     assert_eq!(soon(copy.get_linearizable("b")).await.unwrap_err().kind(), ErrorKind::InvalidValue);
 
     member.delete("b").await;
-    assert!(matches!(&next().await[..], [Change::Removed(b)] if *b.value() == 2));
-    member.put("c", "new nonsense").await;
-    assert!(matches!(&next().await[..], [Change::Invalid { last_good: None, .. }]));
+    assert_eq!(next().await, [None]);
+    soon(copy.wait_for(member.put("c", "new nonsense").await)).await.unwrap();
     assert!(copy.get("c").is_none());
     member.delete("c").await;
     member.put("a", "3").await;
-    assert!(matches!(&next().await[..], [Change::Updated { old, new }] if (*old.value(), *new.value()) == (1, 3)));
+    assert_eq!(next().await, [Some(3)]);
     assert!(copy.invalid().is_empty() && copy.status().invalid == 0);
 }
 
@@ -440,7 +374,7 @@ async fn refusals_are_reported_and_retried() {
     // During a quiet period the server is asked again with increasing intervals.
     let (_, mut changes) = copy.subscribe();
     let before = calls.load(Ordering::Relaxed);
-    tokio::time::timeout(Duration::from_secs(600), changes.next()).await.unwrap_err();
+    tokio::time::timeout(Duration::from_secs(600), changes.changed()).await.unwrap_err();
     let asked = calls.load(Ordering::Relaxed) - before;
     assert!((20..200).contains(&asked), "asked {asked} times in ten minutes");
     network.disconnect();
@@ -460,8 +394,7 @@ async fn permanent_errors_end_the_reflector() {
     for (copy, kind) in copies {
         let (_, mut changes) = copy.subscribe();
         assert_eq!(soon(copy.ready()).await.unwrap_err().kind(), kind);
-        assert_eq!(soon(changes.next()).await.unwrap().unwrap_err().kind(), kind);
-        assert!(soon(changes.next()).await.is_none());
+        assert_eq!(soon(changes.changed()).await.unwrap_err().kind(), kind);
         assert!(copy.status().ended);
     }
 }
@@ -474,7 +407,7 @@ async fn closing_the_client_ends_its_reflectors() {
     until(|| copy.status().out_of_sync.is_none()).await;
     let (_, mut changes) = copy.subscribe();
     client.close().await.unwrap();
-    assert_eq!(soon(changes.next()).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(soon(changes.changed()).await.unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(soon(copy.wait_for(Revision::MAX)).await.unwrap_err().kind(), ErrorKind::Closed);
     // The existing data remains readable.
     soon(copy.ready()).await.unwrap();
@@ -569,11 +502,11 @@ async fn the_task_ends_with_the_last_handle() {
     let decode = move |_: &KeyValue| -> Result<Arc<()>, ParseIntError> { Ok(alive.clone()) };
     let copy = member.other_network().client().reflect(KeyRange::all()).decode(decode).start();
     soon(copy.ready()).await.unwrap();
-    let (_, changes) = copy.subscribe();
+    let (_, mut changes) = copy.subscribe();
     drop(copy);
     // A subscription also keeps the task alive.
     member.put("a", "1").await;
-    until(|| changes.reflector().get("a").is_some()).await;
+    assert_eq!(soon(changes.changed()).await.unwrap().len(), 1);
     drop(changes);
     until(|| watched.upgrade().is_none()).await;
 }

@@ -70,10 +70,8 @@ async fn pages_of_different_clusters_are_not_combined() {
 #[tokio::test(start_paused = true)]
 async fn a_watch_does_not_continue_the_list_of_another_cluster() {
     let client = client(false);
-    let started = client.list_then_watch(KeyRange::all()).await;
-    assert_eq!(reset_by(started), Some(NEW));
-    let (list, _watch) = soon(client.list_then_watch(KeyRange::all())).await.unwrap();
-    assert_eq!(list.pairs()[0].key(), "8");
+    let list = client.list(KeyRange::all()).await.unwrap();
+    assert_eq!(reset_by(client.watch(KeyRange::all()).after(&list).await), Some(NEW));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 //! Tests of controllers behind a proxy that refuses some calls.
 
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -181,4 +182,75 @@ async fn related_keys_run_the_keys_that_they_belong_to() {
         ended = controller.run(handler) => panic!("{ended:?}"),
         () = script => {}
     }
+}
+
+/// Runs a controller of `/jobs/` that owns `/parts/`, and returns the values of all runs. `others` runs once it is idle.
+async fn runs_of(
+    server: &TestServer,
+    handler: impl Fn(Client, u32) -> futures_util::future::BoxFuture<'static, RunResult> + Sync,
+    others: impl Future,
+) -> Vec<u32> {
+    server.put("/jobs/a", "1").await;
+    let client = server.client();
+    let runs = Mutex::new(Vec::new());
+    let controller = client.json::<u32>("/jobs/").controller().owns(&client.json::<u32>("/parts/"));
+    let controller = controller.run(|job, _| {
+        runs.lock().unwrap().push(**job);
+        // A loop would keep the paused clock from advancing.
+        assert!(runs.lock().unwrap().len() < 10);
+        handler(client.clone(), **job)
+    });
+    let script = async {
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        others.await;
+        tokio::time::sleep(Duration::from_secs(100)).await;
+    };
+    tokio::select! {
+        ended = controller => panic!("{ended:?}"),
+        () = script => runs.lock().unwrap().clone(),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_is_not_run_again_for_its_own_writes() {
+    let server = TestServer::start().await;
+    let handler = async |client: Client, job: u32| -> RunResult {
+        // Equal sets have different encodings.
+        client.json::<HashSet<u32>>("/parts/").put("a", &(0..50).collect()).await?;
+        client.txn().then(txn::nested().then(txn::put("/parts/a/job", job.to_string()))).await?;
+        client.delete("/parts/a/job").await?;
+        client.json::<u32>("/jobs/").update("a", |job| *job += 1).await?;
+        Ok(Next::on_change())
+    };
+    assert_eq!(runs_of(&server, |client, job| Box::pin(handler(client, job)), server.delete("/parts/a")).await, [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_writes_do_not_hide_those_of_others() {
+    for key in ["/jobs/a", "/parts/a"] {
+        let server = TestServer::start().await;
+        let other = server.client();
+        let handler = async move |client: Client, other: Client, job: u32| -> RunResult {
+            if job == 1 {
+                other.put(key, "2").await?;
+                // These change nothing, so their responses have the revision of the other's write.
+                client.delete("/parts/none").await?;
+                client.create(key, "0").await?;
+                client.put("/jobs/a", "3").await?;
+            }
+            Ok(Next::on_change())
+        };
+        let runs = runs_of(&server, |client, job| Box::pin(handler(client, other.clone(), job)), async {}).await;
+        assert_eq!(runs, [1, 3], "{key}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_run_gets_the_value_that_the_last_one_wrote() {
+    let server = TestServer::start().await;
+    let handler = async |client: Client, job: u32| -> RunResult {
+        client.put("/jobs/a", (job + 1).to_string()).await?;
+        Ok(if job < 3 { Next::after(Duration::ZERO) } else { Next::on_change() })
+    };
+    assert_eq!(runs_of(&server, |client, job| Box::pin(handler(client, job)), async {}).await, [1, 2, 3]);
 }

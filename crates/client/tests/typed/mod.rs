@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use stentor_client::typed::Collection;
-use stentor_client::{Change, ErrorKind, LeaseId, Revision, SubscriptionItem};
+use stentor_client::{ErrorKind, LeaseId, Revision, Update};
 
 use crate::harness::{TestServer, failed, soon, until};
 
@@ -169,15 +169,14 @@ async fn invalid_values_are_errors_and_not_deletions() {
     jobs.put("a", &job("tar", 1)).await.unwrap();
     let copy = jobs.reflect().start();
     soon(copy.ready()).await.unwrap();
-    let (_, mut changes) = copy.subscribe();
+    let mut follow = jobs.follow();
+    let mut next = async || soon(follow.next()).await.unwrap().unwrap();
+    assert!(matches!(next().await, Update::Put(Ok(job)) if job.key() == "a" && job.runs == 1));
+    assert!(matches!(next().await, Update::Synced(_)));
     let bad = server.put("/jobs/a", "{").await;
-    match soon(changes.next()).await {
-        Some(Ok(SubscriptionItem::Changes(changes))) => match changes.changes() {
-            [Change::Invalid { key, last_good: Some(last), .. }] => assert_eq!((&key[..], last.runs), (&b"a"[..], 1)),
-            other => panic!("{other:?}"),
-        },
-        other => panic!("{other:?}"),
-    }
+    assert!(matches!(next().await, Update::Put(Err(error)) if error.pair().key() == "a"));
+    assert!(matches!(next().await, Update::Synced(position) if position.revision() == bad));
+    soon(copy.wait_for(bad)).await.unwrap();
     assert_eq!((copy.get("a").map(|job| job.runs), copy.invalid().len()), (Some(1), 1));
 
     failed(jobs.get("a").await, ErrorKind::InvalidValue);

@@ -7,6 +7,7 @@ mod breaks;
 mod ends;
 mod examples;
 mod fixture;
+mod follow;
 mod lock_service;
 mod locks;
 mod reflector;

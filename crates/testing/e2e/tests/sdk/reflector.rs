@@ -4,35 +4,24 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use stentor_client::{KeyRange, KeyValue, Reflector, Revision, Snapshot, Subscription, SubscriptionItem};
+use stentor_client::{KeyRange, KeyValue, Reflector, Revision, Snapshot, Subscription};
 use tokio::task::JoinHandle;
 
 use super::fixture::{Fixture, at, within};
 
 type Pairs = BTreeMap<Vec<u8>, (Vec<u8>, Revision)>;
 
-/// Applies all changes to the initial content until a revision is reached.
-fn apply_changes(snapshot: &Snapshot, mut changes: Subscription, until: i64) -> JoinHandle<Result<(Pairs, u64)>> {
+/// Applies all changes to the initial content until the put of a revision.
+fn apply_changes(snapshot: &Snapshot, mut changes: Subscription, until: i64) -> JoinHandle<Result<Pairs>> {
     let mut pairs: Pairs = snapshot.iter().map(|pair| entry(pair)).collect();
     tokio::spawn(async move {
-        let mut differences = 0;
-        loop {
-            let item = changes.next().await.context("the copy ended")??;
-            let SubscriptionItem::Changes(changes) = item else { anyhow::bail!("{item:?}") };
-            differences += u64::from(changes.is_difference());
-            for change in changes.iter() {
-                let before = change.before().map(|pair| entry(pair).1);
-                let key = change.key().to_vec();
-                ensure!(pairs.get(&key) == before.as_ref(), "{change:?} of {:?}", pairs.get(&key));
-                match change.after() {
-                    None => drop(pairs.remove(&key)),
-                    Some(pair) => drop(pairs.insert(key, entry(pair).1)),
-                }
-            }
-            if changes.revision() >= at(until) {
-                return Ok((pairs, differences));
+        while pairs.values().all(|(_, revision)| *revision < at(until)) {
+            for (key, pair) in changes.changed().await? {
+                pairs.remove(&key[..]);
+                pairs.extend(pair.as_deref().map(entry));
             }
         }
+        Ok(pairs)
     })
 }
 
@@ -55,8 +44,7 @@ async fn reflectors_match_the_store(binary: &Path) -> Result<()> {
     for number in 0..50 {
         fixture.put(&format!("/r/{number}"), "0").await?;
     }
-    // Use several pages.
-    let copy = fixture.client.reflect(KeyRange::prefix("/r/")).page_entries(20).start();
+    let copy = fixture.client.reflect(KeyRange::prefix("/r/")).start();
     within("the list", copy.ready()).await??;
     let (snapshot, changes) = copy.subscribe();
     ensure!(snapshot.len() == 50, "{snapshot:?}");
@@ -84,17 +72,17 @@ async fn reflectors_match_the_store(binary: &Path) -> Result<()> {
             fixture.compact(last).await
         })
         .await?;
-    let (pairs, differences) = within("the changes", reader).await???;
+    let pairs = within("the changes", reader).await???;
     // Subscribers are notified before the status changes.
     wait_for(&copy, end_of_gap).await?;
-    ensure!(copy.status().lists == 2 && differences == 1, "{differences} differences, {:?}", copy.status());
+    ensure!(copy.status().lists == 2, "{:?}", copy.status());
     let stored = listed(&fixture).await?;
     ensure!(pairs == stored, "the changes lead to {pairs:?} instead of {stored:?}");
     // A late subscriber gets the same content and the following changes.
     let (snapshot, late) = copy.subscribe();
     ensure!(snapshot.iter().map(|pair| entry(pair)).collect::<Pairs>() == stored, "{snapshot:?}");
     let end = fixture.put("/r/0", "end").await?;
-    let (pairs, _) = within("a change", apply_changes(&snapshot, late, end)).await???;
+    let pairs = within("a change", apply_changes(&snapshot, late, end)).await???;
     ensure!(pairs == listed(&fixture).await?, "after the last change");
     let read = within("a read", copy.get_linearizable("/r/0")).await??.context("it is there")?;
     ensure!(read.value() == "end", "{read:?}");

@@ -1,0 +1,232 @@
+//! Tests of `follow`.
+
+mod model;
+mod retained;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use stentor_client::{Client, ErrorKind, Follow, KeyRange, Position, Update};
+use stentor_harness::in_process::Setup;
+
+use crate::harness::{Route, TestServer, failed, soon, until};
+
+const MINUTE: Duration = Duration::from_secs(60);
+const RETENTION: &[&str] = &["--history-retention=24h"];
+
+/// Returns the updates before the next mark that follows any, as `key=value`, `-key` or the cause of a gap.
+async fn until_mark(follow: &mut Follow) -> (Vec<String>, Position) {
+    let mut seen = Vec::new();
+    loop {
+        match soon(follow.next()).await.unwrap().unwrap() {
+            Update::Put(pair) => seen.push(format!("{}={}", pair.key_str().unwrap(), pair.value_str().unwrap())),
+            Update::Delete(pair) => seen.push(format!("-{}", pair.key_str().unwrap())),
+            Update::Gap(gap) => seen.push(format!("{:?}", gap.cause.kind())),
+            Update::Synced(_) if seen.is_empty() => {}
+            Update::Synced(position) => return (seen, position),
+        }
+    }
+}
+
+async fn next(follow: &mut Follow) -> String {
+    until_mark(follow).await.0.join(" ")
+}
+
+/// Runs steps such as `a=1 -a compact`.
+async fn play(server: &TestServer, steps: &str) {
+    for step in steps.split_whitespace() {
+        match (step.split_once('='), step.strip_prefix('-')) {
+            (Some((key, value)), _) => drop(server.put(key, value).await),
+            (None, Some(key)) => drop(server.delete(key).await),
+            (None, None) => server.compact(server.delete("none").await).await,
+        }
+    }
+}
+
+fn numbered(count: usize) -> impl Iterator<Item = (String, &'static str)> {
+    (0..count).map(|n| (format!("{n:05}"), "x"))
+}
+
+struct InProcess {
+    flags: &'static [&'static str],
+    server: TestServer,
+    route: Route,
+}
+
+impl InProcess {
+    async fn start(flags: &'static [&'static str]) -> InProcess {
+        let server = TestServer::new(Setup::new(flags).with_seed(1).start().await);
+        InProcess { flags, route: server.other_network(), server }
+    }
+}
+
+impl model::Store for InProcess {
+    fn follower(&self) -> Client {
+        self.route.client()
+    }
+
+    fn writer(&self) -> Client {
+        self.server.client()
+    }
+
+    async fn disconnect(&mut self) {
+        self.route.disconnect();
+    }
+
+    fn reconnect(&mut self) {
+        self.route.join(self.server.port());
+    }
+
+    async fn roll_back(&mut self) {
+        self.server = InProcess::start(self.flags).await.server;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn updates_add_up_to_the_store_and_miss_nothing_outside_of_gaps() {
+    let mut reached = model::Reached::new();
+    for seed in 0..30 {
+        model::run(&mut InProcess::start(&[]).await, seed, 20, &mut reached).await;
+    }
+    model::check_coverage(&reached);
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_retained_history_only_restores_cause_gaps() {
+    let mut reached = model::Reached::new();
+    for seed in 0..15 {
+        model::run(&mut InProcess::start(RETENTION).await, seed, 20, &mut reached).await;
+    }
+    assert!(reached["compaction"] > 50 && reached["restore gap"] > 10, "{reached:?}");
+    assert!(!reached.contains_key("compacted gap"), "{reached:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_went_back_in_time_is_a_gap_if_that_is_evident() {
+    // Both stores begin with `a=1`. What the follower has seen, what the other store has instead, and the next updates.
+    for (seen, instead, expected) in [
+        ("b=1", "z=1 z=2", "HistoryReset -b"),
+        ("b=1", "b=2 z=1", "HistoryReset b=2"),
+        ("-a", "z=1 z=2", "HistoryReset a=1"),
+        ("b=1 c=1 -c", "z=1 z=2 z=3 z=4", "HistoryReset -b"),
+        // The present contradicts the compacted event.
+        ("b=1", "b=2 c=1 z=1 compact", "HistoryReset b=2 c=1"),
+        ("a=2", "z=1 z=2 compact", "HistoryReset a=1"),
+        // Only the list of keys shows it.
+        ("b=1 c=1", "b=2 d=1 e=1 z=1 compact", "HistoryReset -c b=2 d=1 e=1"),
+        // The same history, in which the event can't be checked any more.
+        ("b=1", "b=1 b=2 compact", "b=2"),
+        ("-a", "-a a=2 compact", "a=2"),
+        ("-a", "-a compact b=1", "b=1"),
+    ] {
+        let old = TestServer::of_cluster(1).await;
+        let new = TestServer::of_cluster(1).await;
+        play(&old, "a=1").await;
+        play(&new, &format!("a=1 {instead}")).await;
+        let mut follow = old.client().follow(KeyRange::interval("a", "z"));
+        assert_eq!(next(&mut follow).await, "a=1");
+        for step in seen.split(' ') {
+            play(&old, step).await;
+            assert_eq!(next(&mut follow).await, step);
+        }
+        old.network.disconnect();
+        old.network.join(new.port());
+        assert_eq!(next(&mut follow).await, expected, "{instead} instead of {seen}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reflector_drops_the_keys_that_an_old_copy_of_the_store_lacks() {
+    let old = TestServer::of_cluster(1).await;
+    let new = TestServer::of_cluster(1).await;
+    play(&old, "a=1 lost=1").await;
+    play(&new, "a=1 b=1 c=1").await;
+    let copy = old.client().reflect(KeyRange::all()).start();
+    until(|| copy.status().out_of_sync.is_none()).await;
+    old.network.disconnect();
+    old.network.join(new.port());
+    let pairs = soon(copy.wait_until(|pairs| pairs.contains_key("c"))).await.unwrap();
+    assert_eq!(pairs.iter().map(|pair| pair.key()).collect::<Vec<_>>(), ["a", "b", "c"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gap_after_a_restart_reports_the_deletion_of_named_keys() {
+    let server = TestServer::start().await;
+    let client = server.client();
+    let keys = [("a".into(), server.put("a", "1").await), ("b".into(), server.put("b", "1").await)];
+    let follow = || client.follow(KeyRange::all());
+    let (_, saved) = until_mark(&mut follow()).await;
+    play(&server, "-a c=1").await;
+    assert_eq!(next(&mut follow().resume(saved.clone(), [])).await, "-a");
+    play(&server, "compact").await;
+    assert_eq!(next(&mut follow().resume(saved.clone(), keys)).await, "Compacted -a c=1");
+    assert_eq!(next(&mut follow().resume(saved.clone(), [])).await, "Compacted b=1 c=1");
+
+    let mut other = client.follow(KeyRange::key("b")).resume(saved, []);
+    failed(other.next().await.unwrap(), ErrorKind::InvalidArgument);
+    assert!(other.next().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_list_survives_outages_and_compaction_without_repeating_keys() {
+    // More pages than are read ahead.
+    const KEYS: usize = 20_000;
+    let server = TestServer::start().await;
+    server.client().put_all(numbered(KEYS)).await.unwrap();
+    for (meanwhile, others) in [("z=1 -z", &[][..]), ("-00000 compact", &["Compacted", "-00000"])] {
+        let mut follow = server.client().follow(KeyRange::all());
+        assert!(matches!(follow.next().await, Some(Ok(Update::Put(_)))));
+        server.network.disconnect();
+        play(&server, meanwhile).await;
+        let outage = async {
+            tokio::time::sleep(MINUTE).await;
+            server.network.join(server.port());
+        };
+        let ((seen, _), ()) = tokio::join!(until_mark(&mut follow), outage);
+        let (puts, rest): (Vec<_>, Vec<_>) = seen.into_iter().partition(|update| update.contains('='));
+        assert!(puts.into_iter().eq(numbered(KEYS).skip(1).map(|(key, _)| format!("{key}=x"))));
+        assert_eq!(rest, others);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_spread_their_lists() {
+    let server = TestServer::start().await;
+    let client = server.client();
+    let saved = server.put("a", "1").await;
+    play(&server, "a=2 a=3 compact").await;
+    let begun = tokio::time::Instant::now();
+    let tenths = (0..100).map(async |_| {
+        assert_eq!(next(&mut client.follow(KeyRange::all()).resume(saved.into(), [])).await, "Compacted a=3");
+        begun.elapsed().as_millis() / 100
+    });
+    let tenths = BTreeSet::from_iter(futures_util::future::join_all(tenths).await);
+    assert!(tenths.len() >= 9, "{tenths:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusals_are_reported_and_lose_nothing() {
+    let server = TestServer::start().await;
+    let is_refused = Arc::new(AtomicBool::new(false));
+    let refuses = is_refused.clone();
+    let (route, _listener) = server.proxy(move |path| path.ends_with("/Range") && refuses.load(Ordering::Relaxed));
+    play(&server, "a=1").await;
+    let client = route.client();
+    let mut follow = client.follow(KeyRange::all());
+    assert_eq!(next(&mut follow).await, "a=1");
+    is_refused.store(true, Ordering::Relaxed);
+    route.cut();
+    failed(soon(follow.next()).await.unwrap(), ErrorKind::Other);
+    let written = server.put("a", "2").await;
+    is_refused.store(false, Ordering::Relaxed);
+    let update = loop {
+        if let Ok(update) = soon(follow.next()).await.unwrap() {
+            break update;
+        }
+    };
+    assert!(matches!(update, Update::Put(pair) if pair.mod_revision() == written));
+    drop(follow);
+    until(|| client.status().watchers == 0).await;
+}

@@ -1,0 +1,149 @@
+//! `follow` with real servers: the client's property test, and the traffic that a gap costs.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use anyhow::{Context, Result, ensure};
+use stentor_client::{Client, Follow, KeyRange, Update};
+use stentor_e2e::stream::TIMEOUT;
+use stentor_harness::network::Mode;
+use stentor_harness::programs::{self, Release};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::fixture::{Fixture, at, until, within};
+
+#[path = "../../../../client/tests/follow/model.rs"]
+mod model;
+
+/// Name of the copy of the data directory.
+const COPY: &str = "old-data";
+
+fn copy_directory(from: &Path, to: &Path) -> Result<()> {
+    ensure!(Command::new("cp").arg("-Rp").args([from, to]).status()?.success(), "can't copy {}", from.display());
+    Ok(())
+}
+
+#[allow(clippy::unwrap_used)]
+impl model::Store for Fixture {
+    fn follower(&self) -> Client {
+        self.client.clone()
+    }
+
+    fn writer(&self) -> Client {
+        Client::builder([self.server.endpoint()]).call_timeout(TIMEOUT).build().unwrap()
+    }
+
+    async fn disconnect(&mut self) {
+        self.proxies.iter().for_each(|proxy| proxy.set(Mode::Down));
+        until("no connection", || self.proxies.iter().all(|proxy| proxy.connections() == 0)).await.unwrap();
+    }
+
+    fn reconnect(&mut self) {
+        self.proxies.iter().for_each(|proxy| proxy.set(Mode::Open));
+    }
+
+    async fn roll_back(&mut self) {
+        self.server.kill();
+        std::fs::remove_dir_all(self.server.data_dir()).unwrap();
+        copy_directory(&self.server.path(COPY), &self.server.data_dir()).unwrap();
+        self.server.restart().unwrap();
+    }
+}
+
+async fn updates_add_up_to_the_store(binary: &Path) -> Result<()> {
+    let mut fixture = Fixture::start(binary).await?;
+    fixture.server.stop().await?;
+    copy_directory(&fixture.server.data_dir(), &fixture.server.path(COPY))?;
+    fixture.server.restart()?;
+    let mut reached = model::Reached::new();
+    model::run(&mut fixture, 1, 20, &mut reached).await;
+    model::check_coverage(&reached);
+    Ok(())
+}
+
+/// Returns a client that counts the bytes that it sends and receives.
+fn counting_client(endpoint: String, bytes: Arc<AtomicUsize>) -> Result<Client> {
+    let builder = Client::builder([endpoint]).call_timeout(TIMEOUT).connector(move |endpoint| {
+        let bytes = bytes.clone();
+        async move {
+            let (responses, requests) = TcpStream::connect(endpoint.authority()).await?.into_split();
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let (sent, received) = tokio::io::split(far);
+            tokio::spawn(async move {
+                tokio::select! {
+                    _ = carry(sent, requests, &bytes) => {}
+                    _ = carry(responses, received, &bytes) => {}
+                }
+            });
+            Ok(near)
+        }
+    });
+    Ok(builder.build()?)
+}
+
+async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, bytes: &AtomicUsize) -> Result<()> {
+    let mut buffer = vec![0; 1 << 16];
+    while let count @ 1.. = from.read(&mut buffer).await? {
+        bytes.fetch_add(count, Ordering::Relaxed);
+        to.write_all(&buffer[..count]).await?;
+    }
+    Ok(())
+}
+
+/// Returns the numbers of gaps, puts and deletes before the next mark.
+async fn count_updates(follow: &mut Follow) -> Result<[usize; 3]> {
+    let [mut gaps, mut puts, mut deletes] = [0; 3];
+    loop {
+        match within("an update", follow.next()).await?.context("it ended")?? {
+            Update::Gap(_) => gaps += 1,
+            Update::Put(_) => puts += 1,
+            Update::Delete(_) => deletes += 1,
+            Update::Synced(_) => return Ok([gaps, puts, deletes]),
+        }
+    }
+}
+
+/// Of each 1,000 keys of 40 bytes with values of 2 KiB, one changes and one is deleted during the gap.
+async fn measure_a_gap(binary: &Path, thousands: usize) -> Result<()> {
+    let key = |n: usize| format!("/k/{n:037}");
+    let mut fixture = Fixture::start(binary).await?;
+    let writer = model::Store::writer(&fixture);
+    let value = bytes::Bytes::from("a".repeat(2048));
+    writer.put_all((0..thousands * 1000).map(|n| (key(n), value.clone()))).await?;
+    let bytes = Arc::new(AtomicUsize::new(0));
+    let mut follow = counting_client(fixture.proxies[0].endpoint(), bytes.clone())?.follow(KeyRange::prefix("/k/"));
+    assert_eq!(count_updates(&mut follow).await?, [0, thousands * 1000, 0]);
+    let list = bytes.swap(0, Ordering::Relaxed);
+    let changes = async |fixture: &mut Fixture| {
+        let mut last = 0;
+        for n in 0..thousands {
+            fixture.delete(&key(n * 1000 + 500)).await?;
+            last = fixture.put(&key(n * 1000), &"b".repeat(2048)).await?;
+        }
+        Ok(writer.compact(at(last)).await?)
+    };
+    fixture.cut_off(changes).await?;
+    assert_eq!(count_updates(&mut follow).await?, [1, thousands, thousands]);
+    let gap = bytes.load(Ordering::Relaxed);
+    println!("{}: {list} bytes for the list, {gap} for the gap", binary.display());
+    ensure!(gap * 20 <= list, "the gap took more than 5 %");
+    Ok(())
+}
+
+async fn a_gap_costs_a_fraction_of_a_list(binary: &Path) -> Result<()> {
+    measure_a_gap(binary, 3).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "writes 200 MB to each server"]
+async fn a_gap_in_100_000_keys_costs_a_fraction_of_a_list() -> Result<()> {
+    measure_a_gap(programs::stentor(), 100).await?;
+    let Some(release) = Release::newest_or_skip() else { return Ok(()) };
+    measure_a_gap(&release.etcd, 100).await
+}
+
+// Older releases lose a deletion at the compacted revision.
+with_each_server!(updates_add_up_to_the_store since 36, a_gap_costs_a_fraction_of_a_list);
