@@ -129,7 +129,12 @@ pub(crate) fn show_options() -> Result<()> {
 
 /// Returns the definition of the program and all of its commands.
 pub(crate) fn command() -> clap::Command {
-    like_go(Args::command().mut_args(|flag| flag.global(true)))
+    // Only `--help` lists all global flags, since they would bury those of a command.
+    let global = |flag: clap::Arg| {
+        let is_common = ["endpoints", "write_out"].contains(&flag.get_id().as_str());
+        flag.global(true).hide_short_help(!is_common)
+    };
+    like_go(Args::command().mut_args(global))
 }
 
 /// Parses the command line. Prints help if requested, and then returns `None`.
@@ -359,6 +364,16 @@ mod tests {
         ] {
             let message = read(&format!("stentorctl {line}")).unwrap_err().message.unwrap();
             assert!(message.contains(expected), "{line}: {message}");
+        }
+    }
+
+    #[test]
+    fn only_the_long_help_lists_all_global_flags() {
+        let help = |line: &str| command().try_get_matches_from(line.split(' ')).unwrap_err().to_string();
+        for name in ["get", "member remove"] {
+            let short = help(&format!("stentorctl {name} -h"));
+            assert!(!short.contains("--dial-timeout") && short.contains("see more with '--help'"), "{short}");
+            assert!(help(&format!("stentorctl {name} --help")).contains("--dial-timeout"));
         }
     }
 

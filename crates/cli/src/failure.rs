@@ -54,7 +54,8 @@ pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl Display) -> Failure {
-        Failure { exit, message: Some(with_flags(message.to_string())) }
+        // The alternate form of the client's errors includes their cause.
+        Failure { exit, message: Some(with_flags(format!("{message:#}"))) }
     }
 
     pub(crate) fn error(message: impl Display) -> Failure {

@@ -10,6 +10,7 @@
 //! - `lease revoke -w protobuf` is supported.
 //! - `member add` and other membership changes print the resulting members in `fields` and `table`. etcdctl makes the
 //!   change, and then fails.
+//! - A member can be given by its name instead of its ID.
 //! - `move-leader` finds the leader even if other endpoints don't respond.
 //! - A watch continues on another endpoint if its member has no leader. etcdctl ends it. A watch ends with an error
 //!   if the store was replaced, for example by a backup. etcdctl continues in the other history.
@@ -19,7 +20,7 @@
 //! - With authentication enabled, `endpoint status` also queries learners, which refuse logins.
 //! - `auth status`, `user get` and `user list` support `-w fields`. A user can't have an empty password, and passwords
 //!   can contain spaces if they are read from standard input.
-//! - Error messages name an unreachable server. `snapshot save`, `check` and `lease keep-alive` also time out.
+//! - Error messages name an unreachable or leaderless server. `snapshot save`, `check` and `lease keep-alive` also time out.
 //! - If a server's certificate is not trusted, the command fails immediately, and the message names the server and the
 //!   reason. `--insecure-skip-tls-verify` applies to every encrypted connection.
 //! - `snapshot status` and `restore` read snapshots of Stentor and etcd. `snapshot export` converts the former for etcd.

@@ -537,7 +537,7 @@ mod tests {
         for zero in ["0", "0s", "-1s"] {
             let env = [("ETCDCTL_DIAL_TIMEOUT", zero), ("ETCDCTL_KEEPALIVE_TIMEOUT", zero)];
             let builder = format!("{:?}", session(Globals::default(), &env).unwrap().builder(&[]));
-            assert!(builder.contains("connect_timeout: 9000000000s, keep_alive: Some((10s, 20s))"), "{builder}");
+            assert!(builder.contains("connect_timeout: 9000000000s, keep_alive: (10s, 20s)"), "{builder}");
         }
     }
 

@@ -43,9 +43,9 @@ fn a_member_can_join_lead_and_leave() {
 
     // The printed environment is sufficient to start the new member.
     let c = join("c", &url, variable(&output, "ETCD_INITIAL_CLUSTER"));
-    until_done(&endpoints, &["member", "promote", &id]);
+    until_done(&endpoints, &["member", "promote", "c"]);
     let all = format!("{endpoints},{}", c.address());
-    let moved = until_done(&all, &["move-leader", &id]).out;
+    let moved = until_done(&all, &["move-leader", "c"]).out;
     assert!(moved.starts_with("Leadership transferred from ") && moved.ends_with(&format!(" to {id}\n")), "{moved}");
 
     let elsewhere = Tool::ours().run(&endpoints, &["move-leader", &id], "");
@@ -65,4 +65,14 @@ fn adding_a_member_warns_of_members_with_loopback_peer_urls() {
     let add = ["member", "add", "b", "--learner", "--peer-urls=http://10.0.0.2:2380"];
     let run = until_done(&server.address(), &add);
     assert!(run.err.contains("--peer-urls=URL"), "{run:?}");
+}
+
+#[test]
+fn a_timeout_without_a_quorum_is_explained() {
+    let mut two = two_stentors();
+    two[1].kill();
+    let run =
+        until(&two[0].address(), &["get", "k", "--command-timeout=1s"], |run| run.err.contains("it has no leader"));
+    assert!(run.err.contains("needs 2 of its 2 voters") && run.err.contains(" doctor\n"), "{run:?}");
+    assert!(run.code == 1 && run.err.lines().last().unwrap().starts_with("Error: "), "{run:?}");
 }

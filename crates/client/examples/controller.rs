@@ -78,7 +78,7 @@ async fn main() -> Result<()> {
     let client = Client::connect(endpoints.split(',')).await?;
     let ended = run(&client, tokio::signal::ctrl_c()).await;
     if let Err(error) = client.close().await {
-        eprintln!("{error}");
+        eprintln!("{error:#}");
     }
     ended
 }

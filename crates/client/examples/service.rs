@@ -49,7 +49,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     // Removes the instance immediately, not after its TTL.
     if let Err(error) = client.close().await {
-        eprintln!("{error}");
+        eprintln!("{error:#}");
     }
     Ok(())
 }

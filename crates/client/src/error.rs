@@ -1,5 +1,6 @@
 //! Errors that calls return.
 
+use std::error::Error as _;
 use std::fmt;
 
 use stentor_proto::kv::InvalidKeys;
@@ -15,11 +16,13 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// Error of a call or a watch.
 ///
-/// Use [`kind`](Error::kind) to decide how to react. The message is for humans, and includes the
-/// cause. If a call has timed out, it says which endpoints answer, and whether they have a leader.
+/// Use [`kind`](Error::kind) to decide how to react. The message is for humans. If a call has timed out, it says which
+/// endpoints answer, and whether they have a leader.
 ///
-/// [`reason`](Error::reason) returns the cause as a value. It is not the [`source`](std::error::Error::source), since
-/// reports such as `{:#}` of `anyhow` would print it twice.
+/// A cause in this process is the [`source`](std::error::Error::source): the [`std::io::Error`] of a connection or a file,
+/// the error of rustls, a [`DecodeError`](crate::DecodeError), or the error of your own codec or source of credentials.
+/// If several endpoints have failed, it is the cause of the last one named. `{}` leaves the source out, and `{:#}`
+/// includes it.
 ///
 /// ```no_run
 /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
@@ -27,9 +30,9 @@ pub type Result<T> = std::result::Result<T, Error>;
 ///
 /// match client.put("/config/limit", "10").await {
 ///     Ok(revision) => println!("written at revision {revision}"),
-///     Err(error) if error.may_have_applied() => println!("read the key to find out: {error}"),
-///     Err(error) if error.kind() == ErrorKind::NoSpace => println!("call an operator: {error}"),
-///     Err(error) if error.is_retryable() => println!("try again later: {error}"),
+///     Err(error) if error.may_have_applied() => println!("read the key to find out: {error:#}"),
+///     Err(error) if error.kind() == ErrorKind::NoSpace => println!("call an operator: {error:#}"),
+///     Err(error) if error.is_retryable() => println!("try again later: {error:#}"),
 ///     Err(error) => return Err(error),
 /// }
 /// # Ok(())
@@ -65,7 +68,7 @@ pub enum ErrorKind {
     Compacted,
     /// The store has not reached the requested revision.
     FutureRevision,
-    /// The store was restored from a backup, or another cluster uses the address. Data read before may not be part of
+    /// The store was restored from a backup, or the client has moved to another cluster. Data read before may not be part of
     /// the new history. See [`Error::cluster_id`].
     HistoryReset,
     /// The user lacks the permission, even with a new token.
@@ -95,7 +98,7 @@ pub enum ErrorKind {
     /// A lock or leadership is not held, or was lost: its lease ended, or its key was deleted.
     LeaseLost,
     /// The keys read by a transaction of [`Client::stm`](crate::Client::stm) were changed by other clients in every
-    /// attempt. No data was written. Also returned if a key of a [`RestorePlan`](crate::history::RestorePlan) has
+    /// attempt. No data was written. Also returned if a key of a `RestorePlan` has
     /// changed.
     Conflict,
     /// The transaction has more operations than the server allows.
@@ -129,12 +132,18 @@ pub enum ErrorKind {
     Protocol,
     /// Any other error, described by its text.
     Other,
-    /// A [moment](crate::history::Moment) is before the history that the server keeps, or is a revision that the store
+    /// A moment is before the history that the server keeps, or is a revision that the store
     /// has not reached. The message says which moments can be read.
     OutsideHistory,
-    /// The revision of a time is not [reliable](crate::history::Stamp::is_reliable), so nothing was changed. Look at
+    /// The revision of a time is not reliable, so nothing was changed. Look at
     /// the history, and choose a revision instead.
     UnreliableTime,
+    /// An update would drop a field of the stored value that the program's type doesn't know. Nothing was changed. See
+    /// [`Collection::dropping_unknown_fields`](crate::typed::Collection::dropping_unknown_fields).
+    UnknownField,
+    /// Every endpoint leads to another cluster than the client's, which isn't known to be restored from it. Nothing was
+    /// changed. See [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).
+    OtherCluster,
 }
 
 impl Error {
@@ -244,13 +253,6 @@ impl Error {
         self.0.detail.as_ref().map(Reason::as_str).filter(|_| self.0.from_server)
     }
 
-    /// Returns the cause, if it is in this process: the [`std::io::Error`] of a connection or a file, the error of rustls,
-    /// a [`DecodeError`](crate::DecodeError), or the error of your own codec or source of credentials. If several
-    /// endpoints have failed, it is the cause of the first one.
-    pub fn reason(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.0.detail.iter().chain(&self.0.findings).find_map(std::error::Error::source)
-    }
-
     /// Returns whether a write may have been applied although it failed.
     pub fn may_have_applied(&self) -> bool {
         self.0.kind == ErrorKind::Ambiguous
@@ -296,6 +298,7 @@ impl Error {
             | Fault::Connection { .. }
             | Fault::Credentials { .. }
             | Fault::OtherCluster { .. } => local(ErrorKind::Unavailable),
+            Fault::Replaced(_) => local(ErrorKind::OtherCluster),
             Fault::OutdatedPassword => local(ErrorKind::Unauthenticated),
             Fault::Tls { .. } | Fault::Untrusted | Fault::Settings(_) => local(ErrorKind::Tls),
             Fault::DeadlineExceeded => Error::new(ErrorKind::DeadlineExceeded),
@@ -407,21 +410,22 @@ impl From<InvalidEndpoint> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let omitted = self.source().filter(|_| !f.alternate());
         if let Some(text) = self.0.detail.as_ref().filter(|_| self.0.is_complete) {
-            return f.write_str(text.as_str());
+            return f.write_str(&text.without(omitted));
         }
         match self.0.compact_revision {
             Some(revision) => write!(f, "history before revision {revision} has been compacted")?,
             None => write!(f, "{}", self.0.kind)?,
         }
-        if let Some(detail) = &self.0.detail {
+        if let Some(detail) = self.0.detail.as_ref().map(|it| it.without(omitted)).filter(|it| !it.is_empty()) {
             write!(f, ": {detail}")?;
         }
         if let Some(endpoint) = &self.0.endpoint {
             write!(f, " (endpoint {endpoint})")?;
         }
         if let Some(findings) = &self.0.findings {
-            write!(f, "; {findings}")?;
+            write!(f, "; {}", findings.without(omitted))?;
         }
         Ok(())
     }
@@ -464,6 +468,8 @@ impl fmt::Display for ErrorKind {
             ErrorKind::Other => "failed",
             ErrorKind::OutsideHistory => "the moment is outside of the kept history",
             ErrorKind::UnreliableTime => "the revision of that time is uncertain: choose a revision instead",
+            ErrorKind::UnknownField => "the write would drop an unknown field",
+            ErrorKind::OtherCluster => "another cluster has taken the place of this client's",
         })
     }
 }
@@ -476,7 +482,11 @@ debug_fields!(Error {
     attempts: 0.attempts,
 });
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.0.findings.iter().chain(&self.0.detail).find_map(Reason::source)
+    }
+}
 
 #[cfg(test)]
 mod tests {

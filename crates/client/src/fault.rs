@@ -41,8 +41,8 @@ pub enum Fault {
         /// Refused credential and the reason.
         reason: Reason,
     },
-    /// No endpoint can be used, because of TLS. Nothing was sent.
-    #[error("no endpoint can be used because of TLS")]
+    /// No endpoint is trusted, because of TLS or its cluster. Nothing was sent.
+    #[error("no endpoint is trusted")]
     Untrusted,
     /// The TLS settings are invalid. Nothing was sent.
     #[error("{0}")]
@@ -89,6 +89,9 @@ pub enum Fault {
         /// Id of the client's cluster.
         own: u64,
     },
+    /// The client's cluster is gone, and it doesn't accept the one that answers instead. Nothing was sent.
+    #[error("{0}")]
+    Replaced(Reason),
     /// The runtime that owns the client has shut down. Nothing was sent.
     #[error("its runtime has shut down: choose one that outlives it with `ClientBuilder::runtime`")]
     Closed,
@@ -128,6 +131,8 @@ pub(crate) enum EndpointProblem {
     Untrusted(Reason),
     /// The endpoint answers that it can't serve: no leader, a learner, shutting down, or another cluster.
     Unfit(Reason),
+    /// The client's cluster is gone, and it doesn't accept the one at this endpoint.
+    Replaced(Reason),
 }
 
 impl EndpointProblem {
@@ -135,12 +140,14 @@ impl EndpointProblem {
     pub(crate) fn of_opening(fault: &Fault) -> EndpointProblem {
         match fault {
             Fault::Tls { .. } => EndpointProblem::Untrusted(fault.reason()),
+            Fault::OtherCluster { .. } => EndpointProblem::Unfit(fault.reason()),
+            Fault::Replaced(_) => EndpointProblem::Replaced(fault.reason()),
             _ => EndpointProblem::Unreachable(fault.reason()),
         }
     }
 
     pub(crate) fn reason(&self) -> &Reason {
-        let (Self::Unreachable(reason) | Self::Untrusted(reason) | Self::Unfit(reason)) = self;
+        let (Self::Unreachable(reason) | Self::Untrusted(reason) | Self::Unfit(reason) | Self::Replaced(reason)) = self;
         reason
     }
 
@@ -196,6 +203,7 @@ impl Fault {
             | Fault::Unreachable { .. }
             | Fault::Tls { .. }
             | Fault::Untrusted
+            | Fault::Replaced(_)
             | Fault::Settings(_)
             | Fault::Credentials { .. }
             | Fault::OutdatedPassword
@@ -218,16 +226,7 @@ impl Fault {
                     || matches!(error, EtcdError::RequestTooManyRequests | EtcdError::NotSupportedForLearner)
             }
             Fault::Server { code, .. } => *code == UNAVAILABLE,
-            Fault::NoEndpoint
-            | Fault::InvalidEndpoint(_)
-            | Fault::Name
-            | Fault::Closed
-            | Fault::Tls { .. }
-            | Fault::Untrusted
-            | Fault::Settings(_)
-            | Fault::DeadlineExceeded
-            | Fault::TooLarge(_)
-            | Fault::Protocol(_) => false,
+            _ => false,
         }
     }
 
@@ -291,6 +290,7 @@ impl Fault {
             | Fault::Name
             | Fault::Closed
             | Fault::Untrusted
+            | Fault::Replaced(_)
             | Fault::Settings(_) => Reaction::Fail,
         }
     }

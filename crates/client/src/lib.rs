@@ -29,7 +29,7 @@
 //! | change several keys atomically | [`txn`](Client::txn); [`stm`](Client::stm) if the new values depend on the old ones |
 //! | react to every change in a range of keys | [`list_then_watch`](Client::list_then_watch) |
 //! | continue where my program stopped | [`watch`](Client::watch) with [`after`](request::WatchBuilder::after) |
-//! | see what keys were ten minutes ago, what has changed since, or put them back | [`history`] |
+//! | see what keys were ten minutes ago, what has changed since, or put them back | `history`, with the feature `history` |
 //! | keep a copy of a range in memory | [`reflect`](Client::reflect) |
 //! | always have the latest value of one key | [`latest`](Client::latest) |
 //! | read and write values of my own types, for example as JSON | a [`typed::Collection`] |
@@ -42,7 +42,7 @@
 //! | set timeouts, credentials, TLS or a proxy | [`Client::builder`] |
 //! | know what an error means for me | [`Error::kind`], [`Error::is_retryable`], [`Error::may_have_applied`] |
 //! | write only while I am the leader | [`Collection::fenced`](typed::Collection::fenced), [`Ownership::txn`] |
-//! | manage members, backups, alarms, users and roles | the methods listed in [`admin`] |
+//! | manage members, backups, alarms, users and roles | the methods listed in `admin`, with the feature `admin` |
 //! | monitor the client | [`monitoring`] |
 //! | migrate from the crate etcd-client | [the guide](from_etcd_client) |
 //!
@@ -64,8 +64,12 @@
 //! **What happens when a server restarts or fails?** The client continues with another one, or waits and reconnects.
 //! Watches and [reflectors](Reflector) resume without missing or repeating a change. Reads are retried until the call
 //! timeout (5 s by default), and so are writes that certainly had no effect. If a write was sent and no answer arrived,
-//! it returns [`Ambiguous`](ErrorKind::Ambiguous). Leases, locks and leaderships survive if the outage is shorter than
-//! their TTL.
+//! it returns [`Ambiguous`](ErrorKind::Ambiguous).
+//!
+//! **How long an outage does a lock survive?** Two thirds of its TTL, minus the time to reconnect: the last renewal may be
+//! a third of the TTL old. Reconnecting takes up to the [longest pause](Backoff::longest), 1 s, plus the
+//! [connect timeout](ClientBuilder::connect_timeout), 2 s, if the network drops packets. With a TTL of 10 s, count on 3 s,
+//! including any election. The same goes for leases and leaderships.
 //!
 //! **How many watches can a client have?** There is no limit: 256 of them share one HTTP/2 stream, and thousands can be
 //! started at once. A slow watch doesn't delay the others. It buffers up to 8 MiB by default.
@@ -82,7 +86,9 @@
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `backup` | `Member::snapshot`, which reads a backup of the store and verifies its checksum |
+//! | `admin` | administration of members, alarms, users and roles |
+//! | `history` | reads by time, and restores of keys; only for Stentor |
+//! | `backup` | `admin`, and `Member::snapshot`, which reads a backup of the store and verifies its checksum |
 //! | `tls-ring` | TLS by rustls (`Tls`), with ring as the default cryptography provider |
 //! | `tls-aws-lc` | the same with aws-lc, which is preferred if both are enabled. It supports P-521 keys, which `etcd --auto-tls` creates |
 //! | `tls` | TLS without a default provider: the program must supply one |
@@ -161,9 +167,11 @@
 // | `controller` | runs a function for each key whenever it changes |
 // | `raw` | messages of the protocol over a single connection |
 
+#[cfg(feature = "admin")]
 mod auth;
 mod awaitable;
 mod client;
+#[cfg(feature = "admin")]
 mod cluster;
 pub mod controller;
 mod coordination;
@@ -174,6 +182,7 @@ mod error;
 // Public only as the error type of `raw`.
 #[cfg_attr(not(feature = "raw"), allow(dead_code))]
 mod fault;
+#[cfg(feature = "history")]
 pub mod history;
 mod keyspace;
 mod kv;
@@ -219,8 +228,10 @@ pub use watch::{Batch, EventKind, Interruption, Prev, Watch, WatchControl, Watch
 /// # }
 /// ```
 pub mod request {
+    #[cfg(feature = "admin")]
     pub use crate::cluster::{MemberAdd, MemberList, Top};
     pub use crate::coordination::{Campaign, Lock, Observe, Register};
+    #[cfg(feature = "history")]
     pub use crate::history::replay::ReplayBuilder;
     pub use crate::kv::{
         Compact, ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, ListThenWatch, Put, PutAll,
@@ -290,6 +301,7 @@ pub mod stm {
 /// [`user_grant_role`]: Client::user_grant_role
 /// [`user_list`]: Client::user_list
 /// [`user_revoke_role`]: Client::user_revoke_role
+#[cfg(feature = "admin")]
 pub mod admin {
     pub use crate::auth::{Access, AuthStatus, Permission};
     #[cfg(feature = "backup")]

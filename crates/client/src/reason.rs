@@ -38,6 +38,14 @@ impl Reason {
         self.worded(text)
     }
 
+    /// Returns the text for a report that prints `cause` by itself. The text has a clause for each endpoint, and those
+    /// that end in another cause keep it.
+    pub(crate) fn without(&self, cause: Option<&(dyn StdError + 'static)>) -> String {
+        let Some(cause) = cause.map(describe) else { return self.text.clone() };
+        let text = format!(": {self}; ").replace(&format!(": {cause}; "), "; ");
+        text.trim_matches([':', ';', ' ']).to_owned()
+    }
+
     /// Returns the text, which includes that of the cause.
     pub fn as_str(&self) -> &str {
         &self.text
@@ -107,6 +115,15 @@ impl StdError for Reason {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_whole_causes_are_left_out() {
+        let refused = Reason::of("refused");
+        assert_eq!(refused.without(refused.source()), "");
+        let all = refused.worded("a: refused by a proxy; b: refused; use https://; c: refused");
+        assert_eq!(all.without(all.source()), "a: refused by a proxy; b; use https://; c");
+        assert_eq!(all.without(None), all.as_str());
+    }
 
     #[test]
     fn a_link_to_the_manual_of_rustls_is_left_out() {

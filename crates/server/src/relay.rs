@@ -79,7 +79,8 @@ pub(crate) async fn ready(member: &Member) -> Result<(), Failure> {
 
 /// Creates the client for the source. It connects when it is used.
 pub(crate) fn source(relay: &RelayConfig) -> Result<Source, stentor_client::Error> {
-    let mut builder = Client::builder(&relay.source).name("stentor-relay");
+    // A relay copies whichever cluster replaces its source. It then has that id, so its clients decide for themselves.
+    let mut builder = Client::builder(&relay.source).name("stentor-relay").accept_replaced_cluster();
     // Without the feature, the configuration refuses these endpoints.
     #[cfg(feature = "tls")]
     if relay.source.iter().any(|endpoint| endpoint.starts_with("https://")) {
@@ -113,7 +114,7 @@ pub(crate) async fn cluster_id(source: &Source) -> u64 {
         match source.newest().await {
             Ok(newest) => return newest.cluster_id(),
             Err(error) if !std::mem::replace(&mut is_told, true) => {
-                warn!(%error, "waiting for the source");
+                warn!(error = format_args!("{error:#}"), "waiting for the source");
             }
             Err(_) => {}
         }

@@ -231,7 +231,8 @@ impl TestServer {
         Ok(SavedStore(bytes.into()))
     }
 
-    /// Restarts the server with a saved state, like a restore from a backup. The cluster gets a new id.
+    /// Restarts the server with a saved state, like a restore from a backup. The cluster gets a new id, which a
+    /// client accepts if it has used the cluster that was saved; see [`ClientBuilder::accept_replaced_cluster`].
     ///
     /// # Errors
     /// [`TestError::Start`].

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use stentor_client::raw::{Client, Error};
 use stentor_proto::etcdserverpb::{Member, MemberListRequest, RangeRequest, StatusRequest};
 use stentor_proto::introspectionpb::{MemberProgress, ReplicationRequest};
@@ -16,6 +17,36 @@ use crate::session::Session;
 /// Time limit for the questions that explain a failure. A member itself waits up to a second for the others.
 const EXPLANATION_TIME: Duration = Duration::from_secs(2);
 
+const NO_LOGINS: &str = "it accepts connections but no logins, which happens if it has no leader or is overloaded";
+
+/// Prints which endpoints can't serve and why, if a command has failed with a message that doesn't tell. The message
+/// itself stays etcdctl's, for scripts.
+pub(super) async fn explain_timeout(session: &Session, message: &str) {
+    let vague = [Error::DeadlineExceeded, Error::Etcd(EtcdError::Timeout), Error::Etcd(EtcdError::NoLeader)];
+    if !vague.iter().any(|error| message.contains(&text(error))) {
+        return;
+    }
+    let mut session = session.patient_if(false);
+    session.command_timeout = EXPLANATION_TIME;
+    let causes = join_all(session.endpoints.iter().map(|endpoint| why_not_serving(&session, endpoint))).await;
+    for (endpoint, cause) in session.endpoints.iter().zip(&causes) {
+        cause.iter().for_each(|cause| eprintln!("{endpoint} can't serve: {cause}"));
+    }
+    if causes.iter().any(Option::is_some) {
+        eprintln!("For what to do, run: {}", session.command("doctor"));
+    }
+}
+
+/// Returns `None` if the endpoint is unreachable or has a leader, since the request may have been merely slow.
+async fn why_not_serving(session: &Session, endpoint: &str) -> Option<String> {
+    let client = match timeout(2 * EXPLANATION_TIME, session.connect_once(&[endpoint.to_owned()])).await.ok()? {
+        Ok(client) => client,
+        Err(error) => return is_vague(&error).then(|| NO_LOGINS.to_owned()),
+    };
+    let status = client.call(StatusRequest {}).await.ok()?;
+    if status.leader == 0 { explain(&client).await } else { None }
+}
+
 /// Connects to exactly this endpoint, or returns the reason why that fails.
 pub(super) async fn connect(session: &Session, endpoint: &str) -> Result<Client, String> {
     let error = match reach_one(session, endpoint).await {
@@ -27,9 +58,7 @@ pub(super) async fn connect(session: &Session, endpoint: &str) -> Result<Client,
     let anonymous = session.without_login();
     let endpoint = [endpoint.to_owned()];
     let why = match timeout(EXPLANATION_TIME, anonymous.connect_once(&endpoint)).await {
-        Ok(Ok(client)) => explain(&client).await.unwrap_or_else(|| {
-            "it accepts connections but no logins, which happens if it has no leader or is overloaded".to_owned()
-        }),
+        Ok(Ok(client)) => explain(&client).await.unwrap_or_else(|| NO_LOGINS.to_owned()),
         Ok(Err(error)) => text(&error),
         Err(_) => "it doesn't complete connections: it hangs, or its machine is down or behind a firewall".to_owned(),
     };

@@ -1,11 +1,12 @@
 use std::net::IpAddr;
 
+use stentor_client::raw::Client;
 use stentor_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberRemoveRequest, MemberUpdateRequest,
 };
 
-use super::{linearizable, member_id};
+use super::linearizable;
 use crate::failure::{Failure, Result};
 use crate::go;
 use crate::print::{Format, MemberChange, hint, show};
@@ -34,8 +35,8 @@ Example:
     /// Remove a member from the cluster
     #[command(after_help = "Example:\n  stentorctl member remove 8e9e05c52164694d")]
     Remove {
-        /// Member ID as printed by `member list`
-        #[arg(value_name = "ID")]
+        /// Name or ID of the member, as printed by `member list`
+        #[arg(value_name = "MEMBER")]
         id: Vec<String>,
     },
     /// Change the peer URLs of a member
@@ -43,8 +44,8 @@ Example:
 Example:
   stentorctl member update 8e9e05c52164694d --peer-urls=http://10.0.0.5:2380")]
     Update {
-        /// Member ID as printed by `member list`
-        #[arg(value_name = "ID")]
+        /// Name or ID of the member, as printed by `member list`
+        #[arg(value_name = "MEMBER")]
         id: Vec<String>,
         /// Comma-separated new peer URLs of the member
         #[arg(long, value_name = "URLS", default_value = "")]
@@ -53,8 +54,8 @@ Example:
     /// Promote a learner to a voting member after it has caught up
     #[command(after_help = "Example:\n  stentorctl member promote 8e9e05c52164694d")]
     Promote {
-        /// Member ID as printed by `member list`
-        #[arg(value_name = "ID")]
+        /// Name or ID of the member, as printed by `member list`
+        #[arg(value_name = "MEMBER")]
         id: Vec<String>,
     },
     /// List the members
@@ -81,19 +82,20 @@ impl Command {
                 return Ok(());
             }
             Command::Remove { id } => {
-                let id = only(&id)?;
-                let r = session.call(MemberRemoveRequest { id }).await?;
+                let (client, id) = connect_for(session, only(&id)?).await?;
+                let r = client.call(MemberRemoveRequest { id }).await?;
                 ("removed from", id, MemberListResponse { header: r.header, members: r.members })
             }
             Command::Update { id, peer_urls } => {
-                let id = only(&id)?;
-                let request = MemberUpdateRequest { id, peer_ur_ls: urls(&peer_urls)? };
-                let r = session.call(request).await?;
+                let member = only(&id)?;
+                let peer_ur_ls = urls(&peer_urls)?;
+                let (client, id) = connect_for(session, member).await?;
+                let r = client.call(MemberUpdateRequest { id, peer_ur_ls }).await?;
                 ("updated in", id, MemberListResponse { header: r.header, members: r.members })
             }
             Command::Promote { id } => {
-                let id = only(&id)?;
-                let r = session.call(MemberPromoteRequest { id }).await?;
+                let (client, id) = connect_for(session, only(&id)?).await?;
+                let r = client.call(MemberPromoteRequest { id }).await?;
                 ("promoted in", id, MemberListResponse { header: r.header, members: r.members })
             }
         };
@@ -181,9 +183,42 @@ fn environment(name: &str, peer_urls: &str, change: &MemberChange) -> String {
     format!("\n{}", lines.concat())
 }
 
-fn only(id: &[String]) -> Result<u64> {
+/// Connects, and returns the id of the member with this name or id.
+async fn connect_for(session: &Session, member: &str) -> Result<(Client, u64)> {
+    let client = session.connect().await?;
+    let id =
+        resolve(&client, member, |cause| Failure::args(format!("bad member ID arg ({cause}), expecting ID in Hex")))
+            .await?;
+    Ok((client, id))
+}
+
+/// Returns the id of the member with this name or id. `invalid` gets the reason why an unknown name is no id either.
+pub(super) async fn resolve(client: &Client, text: &str, invalid: fn(String) -> Failure) -> Result<u64> {
+    // A member that lags may know the name by an id that was removed, which the cluster then refuses.
+    let members = client.call(MemberListRequest { linearizable: false }).await?.members;
+    match find(&members, text)? {
+        Some(id) => Ok(id),
+        None => go::parse_uint(text, 16)
+            .map_err(invalid)
+            .inspect_err(|_| hint("No member has that name: see `member list`.")),
+    }
+}
+
+/// Finds a member by its name or id. A name such as `a` is a valid id too, and names needn't be unique.
+fn find(members: &[Member], text: &str) -> Result<Option<u64>> {
+    let id = go::parse_uint(text, 16).ok();
+    // A member that has never started has an empty name, which an unset shell variable must not select.
+    let is_meant = |member: &&Member| Some(member.id) == id || (member.name == text && !text.is_empty());
+    let ids: Vec<_> = members.iter().filter(is_meant).map(|member| member.id).collect();
+    if ids.len() > 1 {
+        return Err(Failure::args(format!("{} fits several members: use one of the IDs {ids:016x?}", go::quote(text))));
+    }
+    Ok(ids.first().copied())
+}
+
+fn only(id: &[String]) -> Result<&str> {
     match id {
-        [id] => member_id(id),
+        [id] => Ok(id),
         _ => Err(Failure::args("member ID is not provided")),
     }
 }
@@ -225,6 +260,17 @@ mod tests {
         let id = added.as_ref().map_or(0, |member| member.id);
         let members = MemberListResponse { header: None, members: members.to_vec() };
         MemberChange { done: "added to", id, added, members }
+    }
+
+    #[test]
+    fn a_name_or_id_selects_only_a_single_member() {
+        let members = [(1, "a"), (0xb, "twin"), (3, "twin"), (4, "b"), (5, "")].map(|(id, name)| member(id, name, ""));
+        for (text, id) in [("a", Some(1)), ("3", Some(3)), ("000000000000000b", Some(0xb)), ("", None), ("z", None)] {
+            assert_eq!(find(&members, text), Ok(id), "{text}");
+        }
+        for text in ["twin", "b"] {
+            assert!(find(&members, text).unwrap_err().message.unwrap().contains("000000000000000b"));
+        }
     }
 
     #[test]

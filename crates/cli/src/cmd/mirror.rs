@@ -241,7 +241,7 @@ fn is_temporary(error: &Error) -> bool {
 /// Waits before a retry. Reports the error once per outage.
 async fn pause(error: &Error, is_reported: &mut bool) {
     if !std::mem::replace(is_reported, true) {
-        eprintln!("{error}; retrying");
+        eprintln!("{error:#}; retrying");
     }
     tokio::time::sleep(PAUSE).await;
 }

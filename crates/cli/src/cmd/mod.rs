@@ -72,6 +72,9 @@ pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
         let list = session.command(&format!("user get {user} --detail"));
         *message += &format!("\n{advice} To see your permissions:\n  {list}");
     }
+    if let Err(Failure { message: Some(message), .. }) = &result {
+        health::explain_timeout(session, message).await;
+    }
     result
 }
 
@@ -172,11 +175,6 @@ fn only(arguments: Vec<String>, command: &str, what: &str) -> Result<String> {
 /// Parses a lease id.
 fn lease_id(text: &str, what: &str) -> Result<i64> {
     go::parse_int(text, 16).map_err(|cause| Failure::args(format!("bad lease ID {what}({cause}), expecting ID in Hex")))
-}
-
-/// Parses a member id.
-fn member_id(text: &str) -> Result<u64> {
-    go::parse_uint(text, 16).map_err(|cause| Failure::args(format!("bad member ID arg ({cause}), expecting ID in Hex")))
 }
 
 /// Parses a consistency level: `l` (linearizable) or `s` (serializable).

@@ -3,9 +3,8 @@ use futures::stream::FuturesUnordered;
 use stentor_client::raw::{Client, Error};
 use stentor_proto::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 
-use super::connect_one;
+use super::{connect_one, member};
 use crate::failure::{Failure, Result};
-use crate::go;
 use crate::print::{Format, show};
 use crate::session::Session;
 
@@ -17,8 +16,8 @@ use crate::session::Session;
 Example:
   stentorctl --endpoints=10.0.0.1:2379,10.0.0.2:2379 move-leader 8e9e05c52164694d")]
 pub(crate) struct Args {
-    /// ID of the new leader as printed by `member list`
-    #[arg(value_name = "ID")]
+    /// Name or ID of the new leader, as printed by `member list`
+    #[arg(value_name = "MEMBER")]
     id: Vec<String>,
 }
 
@@ -28,8 +27,8 @@ impl Args {
         let [id] = self.id.as_slice() else {
             return Err(Failure::args("move-leader command needs 1 argument"));
         };
-        let target_id = go::parse_uint(id, 16).map_err(Failure::args)?;
         let (leader, client) = leader(session).await?;
+        let target_id = member::resolve(&client, id, Failure::args).await?;
         let response = client.call(MoveLeaderRequest { target_id }).await?;
         show(
             session.printer.change(response.header, format!("Leadership transferred from {leader:x} to {target_id:x}")),

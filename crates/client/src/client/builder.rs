@@ -13,7 +13,7 @@ use crate::reason::{BoxError, Reason};
 use crate::transport::runtime::Owner;
 use crate::transport::{
     Auth, ClientEvent, Core, Dial, DialOptions, EndpointSync, KeepAlive, Lifetime, Metrics, Observer, Pool,
-    PoolOptions, Random, Source, bounded, user_agent,
+    PoolOptions, Random, Source, Successors, bounded, user_agent,
 };
 use crate::{Backoff, Client, Endpoint, Error, ErrorKind, Result, Secret};
 
@@ -42,7 +42,7 @@ pub struct ClientBuilder {
     try_timeout: Duration,
     pub(crate) waits_for_answers: bool,
     connect_timeout: Duration,
-    keep_alive: Option<(Duration, Duration)>,
+    keep_alive: (Duration, Duration),
     backoff: Backoff,
     dial: Dial,
     #[cfg(feature = "tls")]
@@ -51,6 +51,7 @@ pub struct ClientBuilder {
     observer: Observer,
     sync_interval: Option<Duration>,
     monotonic_reads: bool,
+    successors: Successors,
     runtime: Option<Handle>,
 }
 
@@ -84,7 +85,7 @@ impl Client {
             try_timeout: Duration::from_secs(2),
             waits_for_answers: false,
             connect_timeout: Duration::from_secs(2),
-            keep_alive: Some((MIN_PING_INTERVAL, Duration::from_secs(5))),
+            keep_alive: (MIN_PING_INTERVAL, Duration::from_secs(5)),
             backoff: Backoff::default(),
             dial: Dial::tcp(tokio::net::lookup_host),
             #[cfg(feature = "tls")]
@@ -93,6 +94,7 @@ impl Client {
             observer: Observer::default(),
             sync_interval: None,
             monotonic_reads: false,
+            successors: Successors::Restored,
             runtime: None,
         }
     }
@@ -198,7 +200,7 @@ impl ClientBuilder {
     /// connections that ping too often. If one does so nevertheless, the client doubles the interval and logs one
     /// warning. Idle connections use TCP keepalive.
     pub fn keep_alive(mut self, interval: Duration, timeout: Duration) -> Self {
-        self.keep_alive = Some((bounded(interval.max(MIN_PING_INTERVAL)), bounded(timeout)));
+        self.keep_alive = (bounded(interval.max(MIN_PING_INTERVAL)), bounded(timeout));
         self
     }
 
@@ -271,6 +273,19 @@ impl ClientBuilder {
         self
     }
 
+    /// Lets the client move to any cluster that takes the place of its own, such as a restored etcd or an empty store.
+    ///
+    /// A client belongs to the cluster that answers first. If only another one answers for 3 s, it moves there by default
+    /// only if that was restored from a backup of its own, which etcd doesn't tell. Otherwise calls and watches fail with
+    /// [`OtherCluster`](crate::ErrorKind::OtherCluster). With this option, a wrong address can send your writes to an
+    /// unrelated cluster.
+    ///
+    /// Either way, the client never moves to an endpoint that led only to another cluster while its own was serving.
+    pub fn accept_replaced_cluster(mut self) -> Self {
+        self.successors = Successors::Any;
+        self
+    }
+
     /// Sets the runtime that owns the client: it runs the connections, watches, reflectors and lease renewals, whichever
     /// runtime calls the client. By default it is the one in which the client is built; a client that is built
     /// outside of any gets a thread of its own. When the runtime shuts down, everything ends
@@ -302,7 +317,7 @@ impl ClientBuilder {
             #[cfg(feature = "tls")]
             tls: self.tls.clone().map(crate::transport::TlsConnector::new).transpose()?.map(Arc::new),
             connect_timeout: self.connect_timeout,
-            keep_alive: self.keep_alive.map(|(interval, timeout)| KeepAlive::new(interval, timeout)),
+            keep_alive: KeepAlive::new(self.keep_alive.0, self.keep_alive.1),
             observer: self.observer.clone(),
             user_agent: user_agent(&self.name)?,
         };
@@ -328,7 +343,15 @@ impl ClientBuilder {
         let owner = Owner::new(self.runtime).map_err(|error| {
             Error::with(ErrorKind::Other, Reason::of(error).context("can't start the client's thread"))
         })?;
-        let options = PoolOptions { endpoints, dial, backoff, try_timeout, observer: observer.clone(), owner };
+        let options = PoolOptions {
+            endpoints,
+            dial,
+            backoff,
+            try_timeout,
+            successors: self.successors,
+            observer: observer.clone(),
+            owner,
+        };
         let pool = Pool::new(options, random.fork());
         Ok(Client::new(Core {
             auth: Arc::new(Auth::new(self.credentials, pool.clone(), backoff, random.fork())?),
@@ -340,8 +363,6 @@ impl ClientBuilder {
             observer,
             endpoint_sync: Arc::new(EndpointSync::new(self.sync_interval)),
             newest_revision: Arc::new(NewestRevision::new(self.monotonic_reads)),
-            hedges: Arc::default(),
-            lease_hedges: Arc::default(),
             pinned: false,
             lifetime: Lifetime::default(),
             in_flight: Arc::default(),
@@ -399,7 +420,7 @@ mod tests {
     #[test]
     fn the_ping_interval_has_a_minimum() {
         let builder = Client::builder(["a:1"]).keep_alive(Duration::from_secs(2), Duration::from_secs(6));
-        assert_eq!(builder.keep_alive, Some((Duration::from_secs(10), Duration::from_secs(6))));
+        assert_eq!(builder.keep_alive, (Duration::from_secs(10), Duration::from_secs(6)));
     }
 
     #[test]

@@ -5,8 +5,10 @@
 //! | `builder` | configures a client |
 //! | `endpoints` | reads and replaces the endpoints |
 //! | `status` | reports the health of endpoints, and the open streams |
+//! | `claims` | lets tasks that use the same key take turns |
 
 mod builder;
+mod claims;
 mod endpoints;
 mod status;
 
@@ -23,6 +25,7 @@ use crate::watch::{LazyHub, WatchBuilder};
 use crate::{Error, ErrorKind, IntoBytes, KeyRange, Result, Revision};
 
 pub use builder::ClientBuilder;
+pub(crate) use claims::{Claim, Claims};
 pub use status::{ClientStatus, EndpointStatus};
 
 /// Client of a cluster. Cheap to clone; clones share connections, token and streams.
@@ -36,6 +39,8 @@ pub struct Client {
     /// The original settings, for tasks that outlive the call that started them.
     pub(crate) shared_core: Arc<Core>,
     pub(crate) hub: Arc<LazyHub>,
+    /// The keys that collections are updating.
+    pub(crate) updates: Claims,
     /// The prefix of its keys, which the program doesn't see.
     pub(crate) namespace: Namespace,
     /// Keys in the store, and the revisions that must have created them for a transaction to write.
@@ -46,7 +51,14 @@ impl Client {
     pub(crate) fn new(core: Core) -> Client {
         let core = Arc::new(core);
         let hub = Arc::new(LazyHub::new(core.clone()));
-        Client { shared_core: core.clone(), core, hub, namespace: Namespace::default(), fences: Vec::new() }
+        Client {
+            shared_core: core.clone(),
+            core,
+            hub,
+            updates: Claims::default(),
+            namespace: Namespace::default(),
+            fences: Vec::new(),
+        }
     }
 
     /// Watches the changes to a range of keys, from now on or from a revision. See [`WatchBuilder`] for the options and
@@ -179,6 +191,7 @@ impl Client {
     }
 
     /// Runs a call that must not be applied twice, and whose answer only confirms it.
+    #[cfg(feature = "admin")]
     pub(crate) async fn change(&self, request: impl Unary) -> Result<()> {
         self.core.write(request).await.map(drop)
     }

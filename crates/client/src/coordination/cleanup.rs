@@ -1,11 +1,9 @@
 //! Deletes a client's own key from a queue, and keeps it deleted.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use crate::lease::Claims;
+use crate::client::Claims;
 use crate::txn::{TxnAnswer, delete, get, key};
 use crate::{Client, Error, ErrorKind, KeyRange, LeaseId, Result, Revision};
 
@@ -59,7 +57,7 @@ impl Cleanup {
                 Ok(deletion) => return Some(deletion),
                 Err(error) => error,
             };
-            tracing::debug!(key = ?self.key, %error, "not deleted yet");
+            tracing::debug!(key = ?self.key, error = format_args!("{error:#}"), "not deleted yet");
             if matches!(error.kind(), ErrorKind::Closed | ErrorKind::InvalidArgument | ErrorKind::Unsupported) {
                 return None;
             }
@@ -69,7 +67,7 @@ impl Cleanup {
 
     /// Deletes the key whenever a delayed request creates it again, until none can take effect any more. Other tasks of
     /// this program may use the key meanwhile.
-    pub(super) async fn keep_deleted(&self, claims: &Arc<Claims>, mut deleted_at: Revision, until: Instant) {
+    pub(super) async fn keep_deleted(&self, claims: &Claims, mut deleted_at: Revision, until: Instant) {
         let Ok(name) = self.client.namespace.key(self.key.clone()) else { return };
         loop {
             let is_over = timeout_at(until, self.reappears(deleted_at)).await.is_err();
@@ -92,7 +90,7 @@ impl Cleanup {
         let puts = self.client.watch(KeyRange::key(&self.key)).after(deleted_at).skip_deletes().ready_timeout(None);
         let put = async { puts.await?.next().await.unwrap_or_else(|| Err(Error::closed())) };
         if let Err(error) = put.await {
-            tracing::debug!(key = ?self.key, %error, "stopped watching");
+            tracing::debug!(key = ?self.key, error = format_args!("{error:#}"), "stopped watching");
             std::future::pending().await
         }
     }

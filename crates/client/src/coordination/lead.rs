@@ -92,7 +92,7 @@ impl Campaign {
                     Err(error) => error,
                 };
                 let election = self.election.client.namespace.text(&self.election.name);
-                tracing::warn!(election, %error, "campaigning again");
+                tracing::warn!(election, error = format_args!("{error:#}"), "campaigning again");
                 self.election.client.core.back_off(&mut pauses).await;
             }
         }
@@ -126,7 +126,9 @@ impl Term {
         };
         match resigned {
             Some(Ok(())) => tracing::info!(election = self.election, "resigned"),
-            Some(Err(error)) => tracing::info!(election = self.election, %error, "not resigned yet"),
+            Some(Err(error)) => {
+                tracing::info!(election = self.election, error = format_args!("{error:#}"), "not resigned yet")
+            }
             None => tracing::info!(election = self.election, "not resigned yet: no answer from a server"),
         }
     }

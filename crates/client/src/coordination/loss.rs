@@ -68,7 +68,7 @@ impl fmt::Display for OwnershipLoss {
             OwnershipLoss::Lease(LeaseLoss::Revoked) => f.write_str("the lease was revoked"),
             OwnershipLoss::Lease(LeaseLoss::Closed) => f.write_str("nobody renews the lease any more"),
             OwnershipLoss::Deleted => f.write_str("somebody has deleted the key"),
-            OwnershipLoss::Unknown(error) => write!(f, "not known any more: {error}"),
+            OwnershipLoss::Unknown(error) => write!(f, "not known any more: {error:#}"),
         }
     }
 }

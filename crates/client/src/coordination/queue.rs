@@ -119,7 +119,7 @@ impl Ownership {
                 // Look again: the predecessor may have been a waiter that gave up, while an older key remains.
                 Ok(false) => pauses.reset(),
                 Err(error) if can_retry(&error) => {
-                    tracing::debug!(key = ?self.key(), %error, "still waiting in the queue");
+                    tracing::debug!(key = ?self.key(), error = format_args!("{error:#}"), "still waiting in the queue");
                     core.back_off(&mut pauses).await;
                 }
                 Err(error) => return Err(error),

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::client::Claim;
 use crate::coordination::cleanup::{Cleanup, MAX_REQUEST_DELAY};
-use crate::lease::Claim;
 use crate::txn::{TxnAnswer, each, get, key, list, put};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Lease, Ownership, Result, Revision};
 

@@ -122,7 +122,7 @@ impl Register {
             if error.kind() == ErrorKind::Closed {
                 return Ok(());
             }
-            tracing::warn!(key = ?self.key, %error, "not registered, and trying again");
+            tracing::warn!(key = ?self.key, error = format_args!("{error:#}"), "not registered, and trying again");
             // Checks the key without waiting for a change.
             seen = Revision::ZERO;
             tokio::select! {

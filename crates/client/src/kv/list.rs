@@ -164,22 +164,8 @@ impl ListBuilder {
     /// # Cancel safety
     /// The same as for the list.
     pub async fn last(self) -> Result<Option<KeyValue>> {
-        let ListOptions { client, request, .. } = &self.options;
-        let options = RangeRequest {
-            limit: 1,
-            sort_order: SortOrder::Descend as i32,
-            sort_target: SortTarget::Key as i32,
-            ..request.clone()
-        };
-        ReadPoint::with_retries(self.at, async |mut point| {
-            for part in self.options.parts().iter().rev() {
-                if let Some(pair) = point.range(client, part, options.clone()).await?.kvs.into_iter().next() {
-                    return Ok(Some(client.namespace.pair(pair)));
-                }
-            }
-            Ok(None)
-        })
-        .await
+        let lasts = self.limit(1).descending(SortTarget::Key).await?;
+        Ok(lasts.into_iter().next_back())
     }
 
     /// Returns the pairs that were modified last, the newest first. The [`limit`](Self::limit) applies to the sorted
@@ -191,11 +177,19 @@ impl ListBuilder {
     /// # Cancel safety
     /// The same as for the list.
     pub async fn newest_first(self) -> Result<Vec<KeyValue>> {
+        let mut pairs = self.descending(SortTarget::Mod).await?;
+        pairs.sort_by_key(|pair| Reverse(pair.mod_revision()));
+        pairs.truncate(self.options.limit);
+        Ok(pairs)
+    }
+
+    /// Reads each interval of the range in descending order, up to the limit. A segment consists of two.
+    async fn descending(&self, by: SortTarget) -> Result<Vec<KeyValue>> {
         let ListOptions { client, limit, request, .. } = &self.options;
         let options = RangeRequest {
             limit: i64::try_from(*limit).unwrap_or(0),
             sort_order: SortOrder::Descend as i32,
-            sort_target: SortTarget::Mod as i32,
+            sort_target: by as i32,
             ..request.clone()
         };
         ReadPoint::with_retries(self.at, async |mut point| {
@@ -203,9 +197,6 @@ impl ListBuilder {
             for part in self.options.parts() {
                 pairs.extend(client.namespace.pairs(point.range(client, &part, options.clone()).await?.kvs));
             }
-            // A segment consists of two intervals.
-            pairs.sort_by_key(|pair| Reverse(pair.mod_revision()));
-            pairs.truncate(*limit);
             Ok(pairs)
         })
         .await

@@ -1,8 +1,8 @@
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{fmt, future};
 
 use futures_core::{FusedStream, Stream};
 use futures_util::StreamExt;
@@ -12,9 +12,10 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 
 use crate::awaitable::awaitable;
+use crate::client::Claims;
+use crate::lease::LeaseGrant;
 use crate::lease::keeper::{Keeper, KeeperHandle};
 use crate::lease::renewal::Validity;
-use crate::lease::{Claims, LeaseGrant};
 use crate::transport::{runtime, within};
 use crate::{Client, Error, ErrorKind, Granted, LeaseId, LeaseLoss, LeaseState, Result};
 
@@ -34,7 +35,7 @@ struct Inner {
     granted: Granted,
     client: Client,
     keeper: KeeperHandle,
-    claims: Arc<Claims>,
+    claims: Claims,
 }
 
 /// Request for a lease that renews itself; see [`Client::lease`]. Await it to grant the lease.
@@ -95,7 +96,7 @@ impl LeaseBuilder {
         let (granted, sent) = self.grant.grant().await?;
         let (task, keeper) = Keeper::new(self.client.shared_core.clone(), granted, sent, guard);
         self.client.core.runtime().spawn(task.run());
-        Ok(Lease(Arc::new(Inner { granted, client: self.client, keeper, claims: Arc::default() })))
+        Ok(Lease(Arc::new(Inner { granted, client: self.client, keeper, claims: Claims::default() })))
     }
 }
 
@@ -111,7 +112,7 @@ impl Lease {
     }
 
     /// Returns the names that this program holds under the lease.
-    pub(crate) fn claims(&self) -> &Arc<Claims> {
+    pub(crate) fn claims(&self) -> &Claims {
         &self.0.claims
     }
 
@@ -163,11 +164,10 @@ impl Lease {
     /// # Cancel safety
     /// This method is cancel safe.
     pub fn lost(&self) -> impl Future<Output = LeaseLoss> + Send + use<> {
-        let mut validity = self.0.keeper.validity.clone();
+        let mut changes = self.changes();
         async move {
             loop {
-                let changed = validity.changed().await;
-                if let LeaseState::Lost(loss) = state(*validity.borrow(), changed.is_err()) {
+                if let LeaseState::Lost(loss) = changes.next().await.unwrap_or(CLOSED) {
                     return loss;
                 }
             }
@@ -180,17 +180,8 @@ impl Lease {
     /// # Cancel safety
     /// This method is cancel safe.
     pub fn doubted(&self) -> impl Future<Output = LeaseState> + Send + use<> {
-        let mut validity = self.0.keeper.validity.clone();
-        async move {
-            let mut closed = false;
-            loop {
-                let known = *validity.borrow_and_update();
-                match state(known, closed) {
-                    LeaseState::Alive { .. } => closed = validity.changed().await.is_err(),
-                    other => return other,
-                }
-            }
-        }
+        let mut doubts = self.changes().filter(|state| future::ready(!matches!(state, LeaseState::Alive { .. })));
+        async move { doubts.next().await.unwrap_or(CLOSED) }
     }
 
     /// Revokes the lease and deletes its keys. The lease is not renewed any more. After the call timeout, revoking
@@ -215,11 +206,14 @@ impl Lease {
     }
 }
 
+/// State of a lease whose keeper is gone.
+const CLOSED: LeaseState = LeaseState::Lost(LeaseLoss::Closed);
+
 /// Derives the current state. `closed` is true if no keeper runs any more.
 fn state(validity: Validity, closed: bool) -> LeaseState {
     match validity.state(Instant::now()) {
         LeaseState::Lost(loss) => LeaseState::Lost(loss),
-        _ if closed => LeaseState::Lost(LeaseLoss::Closed),
+        _ if closed => CLOSED,
         other => other,
     }
 }
@@ -241,7 +235,7 @@ impl Stream for LeaseChanges {
         while !self.is_terminated() {
             let state = match ready!(Pin::new(&mut self.updates).poll_next(cx)) {
                 Some(validity) => state(validity, self.validity.has_changed().is_err()),
-                None => LeaseState::Lost(LeaseLoss::Closed),
+                None => CLOSED,
             };
             if self.last.replace(state) != Some(state) {
                 return Poll::Ready(Some(state));

@@ -98,7 +98,7 @@ impl Keeper {
             }
             Err(error) if error.kind() == ErrorKind::LeaseNotFound => self.renewal.lost(LeaseLoss::Gone),
             Err(error) => {
-                tracing::debug!(lease = %self.id, %error, "lease not renewed");
+                tracing::debug!(lease = %self.id, error = format_args!("{error:#}"), "lease not renewed");
                 let pause = self.core.pause(&mut self.pauses);
                 self.renewal.failed(Instant::now(), pause);
             }
@@ -116,7 +116,7 @@ impl Keeper {
                 Ok(()) => return self.lost(LeaseLoss::Revoked),
                 Err(error) if error.kind() == ErrorKind::LeaseNotFound => return self.lost(LeaseLoss::Revoked),
                 Err(error) if error.kind() == ErrorKind::Closed => return,
-                Err(error) => tracing::debug!(lease = %self.id, %error, "lease not revoked"),
+                Err(error) => tracing::debug!(lease = %self.id, error = format_args!("{error:#}"), "lease not revoked"),
             }
             let pause = self.core.pause(&mut self.pauses);
             tokio::select! {

@@ -1,4 +1,5 @@
-//! The attempts of one call. One that fails is retried; one that is silent goes on, and may get a [hedge](super::hedge).
+//! The attempts of one call. One that fails is retried; one that is silent goes on, and is reported to the pool,
+//! which decides whether it gets a *hedge*: a second attempt beside the first.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -8,7 +9,6 @@ use std::time::Duration;
 
 use futures_core::future::{BoxFuture, FusedFuture as _};
 use futures_util::FutureExt as _;
-use parking_lot::MutexGuard;
 use stentor_proto::etcdserverpb::ResponseHeader;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Status};
@@ -16,25 +16,22 @@ use tracing::{Instrument as _, Span};
 
 use crate::Error;
 use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
-use crate::transport::activity::Tracked;
-use crate::transport::hedge::{Hedges, RESPITE};
+use crate::transport::connection::Tracked;
+use crate::transport::pool::{RESPITE, Silence};
 use crate::transport::token::Token;
 use crate::transport::{
-    Activity, Answered, Connection, Core, Counter, Limit, Pauses, Plan, Purpose, Retry, WriteCount, require_leader,
-    runtime, spans,
+    Activity, Answered, Connection, Core, Counter, Limit, Pauses, Plan, Retry, WriteCount, require_leader, runtime,
+    spans,
 };
 
 /// Minimum delay before a busy server is called again. A silent call waits as long before it asks again to hedge.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum time before the deadline of a call in which the endpoints are asked for their status.
-const SURVEY_TIME: Duration = Duration::from_millis(500);
+/// Maximum time before the deadline of a call in which the endpoints are checked.
+const CHECK_TIME: Duration = Duration::from_millis(500);
 
 /// Maximum number of unanswered attempts of a call.
 const MAX_OPEN: usize = 3;
-
-/// Number of hedges after which a call waits for [`RESPITE`] before each further one.
-const QUICK_HEDGES: u32 = 2;
 
 /// The answer of any method. Its type is erased, so that the retries are compiled only once.
 pub(super) type AnyAnswer = Box<dyn Any + Send>;
@@ -141,7 +138,7 @@ impl<'a> Call<'a> {
                     if self.is_overdue() {
                         return Err(self.timed_out());
                     }
-                    self.survey_if_late();
+                    self.suspect_if_late();
                     if next.is_terminated() && self.starts_hedge() {
                         next.set(self.prepare(Duration::ZERO).fuse());
                     }
@@ -221,9 +218,10 @@ impl<'a> Call<'a> {
         let now = Instant::now();
         let is_prompt = now < sent.at + self.plan.timeouts.patience;
         match self.open.first() {
-            Some((other, _)) if other.at < sent.at && is_prompt => self.hedges().helped(now),
-            // Leases can't afford the respite.
-            Some(_) if !is_prompt && self.plan.purpose != Purpose::Lease => self.hedges().was_needless(now),
+            Some((other, _)) if other.at < sent.at && is_prompt => {
+                self.core.pool.health().was_lost(connection.purpose, now)
+            }
+            Some(_) if !is_prompt => self.core.pool.health().was_slow(connection.purpose, now),
             _ => {}
         }
         Ok(Answered { answer, connection, sent: sent.at, maybe_applied_before: self.may_have_applied() })
@@ -253,7 +251,7 @@ impl<'a> Call<'a> {
     fn late_at(&self) -> Option<Instant> {
         let (since, _) = self.silence()?;
         let silent = since + self.plan.timeouts.patience;
-        let last_chance = |deadline: Instant| deadline - ((deadline - since) / 4).min(SURVEY_TIME);
+        let last_chance = |deadline: Instant| deadline - ((deadline - since) / 4).min(CHECK_TIME);
         Some(self.deadline().map_or(silent, last_chance).min(silent))
     }
 
@@ -267,23 +265,23 @@ impl<'a> Call<'a> {
         self.deadline().map_or(check, |deadline| deadline.min(check))
     }
 
-    fn survey_if_late(&self) {
+    fn suspect_if_late(&self) {
         if let Some((_, connection)) = self.silence().filter(|_| self.late_at() <= Some(Instant::now())) {
-            self.core.pool.survey(Some(connection));
+            self.core.pool.suspect(Some(connection));
         }
     }
 
     /// Decides whether to add an attempt to the silent ones.
     fn starts_hedge(&mut self) -> bool {
         let Some((since, connection)) = self.silence() else { return false };
-        let now = Instant::now();
-        let patience = self.plan.timeouts.patience;
-        let is_exhausted = self.hedged >= QUICK_HEDGES && self.plan.purpose != Purpose::Lease && now < since + RESPITE;
-        if self.plan.retry == Retry::IfNotApplied || now < since + patience {
-            return false;
-        }
-        let seems_busy = !connection.has_failed() && (is_exhausted || self.hedges().is_respite(now));
-        if seems_busy || !self.hedges().admit(since, patience, now) {
+        let silence = Silence {
+            purpose: self.plan.purpose,
+            since,
+            patience: self.plan.timeouts.patience,
+            hedges: self.hedged,
+            has_failed: connection.has_failed(),
+        };
+        if self.plan.retry == Retry::IfNotApplied || !self.core.pool.health().admits_hedge(&silence, Instant::now()) {
             return false;
         }
         // A new connection to the same address may lead to another member.
@@ -291,11 +289,6 @@ impl<'a> Call<'a> {
         self.avoid = Some(connection.index);
         self.hedged += 1;
         true
-    }
-
-    fn hedges(&self) -> MutexGuard<'_, Hedges> {
-        let hedges = if self.plan.purpose == Purpose::Lease { &self.core.lease_hedges } else { &self.core.hedges };
-        hedges.lock()
     }
 
     /// Decides whether to retry after a failure. Returns the delay before the retry, or the final error.
@@ -362,7 +355,7 @@ impl<'a> Call<'a> {
             // The call waited in vain for an endpoint or a token. The reason for that is more specific.
             (None, Fault::DeadlineExceeded | Fault::Untrusted) => error = self.core.why_unavailable().unwrap_or(error),
             (Some(_), Fault::DeadlineExceeded)
-                if self.activity.last().is_some_and(|last| last.elapsed() < SURVEY_TIME) && !self.open.is_empty() =>
+                if self.activity.last().is_some_and(|last| last.elapsed() < CHECK_TIME) && !self.open.is_empty() =>
             {
                 error = error.with_findings(Some("the answer was still arriving: raise the call timeout".into()));
             }
@@ -370,7 +363,7 @@ impl<'a> Call<'a> {
             (Some(sent), Fault::DeadlineExceeded | Fault::Etcd(_) | Fault::Dropped)
                 if matches!(fault.reaction(), Reaction::RetryElsewhere(_)) =>
             {
-                error = error.with_findings(self.core.pool.findings(sent.at));
+                error = error.with_findings(self.core.pool.findings(Some(sent.at)));
             }
             _ => {}
         }

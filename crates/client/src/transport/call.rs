@@ -13,14 +13,13 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Request, Status};
 
 use crate::keyspace::NewestRevision;
-use crate::transport::activity::Tracked;
 use crate::transport::attempts::{self, AnyAnswer, SendAttempt};
-use crate::transport::hedge::Hedges;
+use crate::transport::connection::Tracked;
 use crate::transport::in_flight::InFlight;
 use crate::transport::{
     Auth, Connection, EndpointSync, Lifetime, Observer, Pauses, Pool, Purpose, Random, Unary, grpc, runtime, within,
 };
-use crate::{Backoff, Endpoint, Error, ErrorKind, Result};
+use crate::{Backoff, Error, ErrorKind, Result};
 
 /// State shared by all parts of a client. Clones share most of it, but may have different settings.
 #[derive(Clone)]
@@ -36,9 +35,6 @@ pub(crate) struct Core {
     pub(crate) endpoint_sync: Arc<EndpointSync>,
     /// Newest revision that the client has seen, for monotonic reads.
     pub(crate) newest_revision: Arc<NewestRevision>,
-    pub(crate) hedges: Arc<Mutex<Hedges>>,
-    /// Leases have their own, so that a slow list doesn't cost a lock.
-    pub(crate) lease_hedges: Arc<Mutex<Hedges>>,
     /// True for calls about a single member, which are sent even if it is unhealthy.
     pub(crate) pinned: bool,
     pub(crate) lifetime: Lifetime,
@@ -172,13 +168,13 @@ impl Core {
     }
 
     /// Returns a core for calls about a single member.
-    pub(crate) fn for_endpoint(&self, endpoint: &Endpoint) -> Core {
+    #[cfg(feature = "admin")]
+    pub(crate) fn for_endpoint(&self, endpoint: &crate::Endpoint) -> Core {
         Core {
             pool: self.pool.for_endpoint(endpoint.clone(), self.backoff, self.fork_random()),
             endpoint_sync: Arc::default(),
             // These calls return the state of this member, even if it is stale.
             newest_revision: Arc::default(),
-            hedges: Arc::default(),
             pinned: true,
             ..self.clone()
         }

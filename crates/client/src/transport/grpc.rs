@@ -15,7 +15,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::fault::NOT_READY;
-use crate::transport::activity::Tracked;
+use crate::transport::connection::Tracked;
 use crate::transport::methods::Unary;
 
 /// etcd's responses have no size limit, so the client accepts any size.

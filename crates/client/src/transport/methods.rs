@@ -2,7 +2,7 @@
 
 use prost::Message;
 use stentor_proto::etcdserverpb::ResponseHeader;
-use stentor_proto::relaypb;
+use stentor_proto::{introspectionpb, relaypb};
 
 /// The request of a unary method.
 pub trait Unary: Message + 'static {
@@ -12,18 +12,22 @@ pub trait Unary: Message + 'static {
     /// Path of the method, such as `/etcdserverpb.KV/Range`.
     const PATH: &'static str;
 
-    /// Returns the header of a response.
-    fn header(answer: &Self::Answer) -> Option<ResponseHeader>;
+    /// Returns the header of a response, if it has one.
+    fn header(_answer: &Self::Answer) -> Option<ResponseHeader> {
+        None
+    }
 }
 
 impl Unary for relaypb::StatusRequest {
     type Answer = relaypb::StatusResponse;
 
     const PATH: &'static str = "/stentor.relay.v1.Relay/RelayStatus";
+}
 
-    fn header(_: &Self::Answer) -> Option<ResponseHeader> {
-        None
-    }
+impl Unary for introspectionpb::DescentRequest {
+    type Answer = introspectionpb::DescentResponse;
+
+    const PATH: &'static str = "/stentor.introspection.v1.Introspection/Descent";
 }
 
 macro_rules! methods {

@@ -3,9 +3,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | `call`, `attempts` | unary calls; their deadline and retries |
-//! | `activity`, `hedge` | tells slow calls from silent ones; limits second attempts of the latter |
 //! | `grpc`, `methods` | one attempt of a unary call; the path and the answer of each request |
-//! | `pool/` | chooses an endpoint by its health, and holds the connections |
+//! | `pool/` | decides which members are healthy, chooses one, and holds the connections |
 //! | `connection/` | opens a connection: name resolution, TLS, HTTP/2, keepalive |
 //! | `auth`, `credentials`, `token` | fetches authentication tokens, and replaces refused ones |
 //! | `renewal` | when to replace a token before it expires |
@@ -19,7 +18,6 @@
 //! An `async fn` is compiled again in each crate that awaits it, with everything that it awaits. So the large futures
 //! that programs reach are boxed by functions without type parameters, which are compiled only here.
 
-mod activity;
 mod attempts;
 mod auth;
 mod backoff;
@@ -28,7 +26,6 @@ mod connection;
 mod credentials;
 mod duration;
 pub(crate) mod grpc;
-mod hedge;
 mod in_flight;
 mod lifetime;
 mod methods;
@@ -44,7 +41,6 @@ pub(crate) mod spans;
 mod sync;
 mod token;
 
-pub(crate) use activity::Activity;
 pub(crate) use auth::{Auth, Source};
 pub use backoff::Backoff;
 pub(crate) use backoff::Pauses;
@@ -54,9 +50,9 @@ pub use connection::Purpose;
 pub use connection::Tls;
 #[cfg(feature = "tls")]
 pub(crate) use connection::TlsConnector;
+pub(crate) use connection::{Activity, Connection, Dial, DialOptions, KeepAlive, WriteCount, user_agent};
 #[cfg(feature = "raw")]
 pub use connection::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
-pub(crate) use connection::{Connection, Dial, DialOptions, KeepAlive, WriteCount, user_agent};
 #[cfg(feature = "raw")]
 pub(crate) use connection::{DialHistory, Dialed};
 pub use credentials::Secret;
@@ -69,7 +65,7 @@ pub use methods::Unary;
 pub(crate) use observe::Observer;
 pub use observe::{ClientEvent, Counter, Metrics};
 pub(crate) use panics::{caught, caught_call};
-pub(crate) use pool::{Pool, PoolOptions};
+pub(crate) use pool::{Pool, PoolOptions, Successors};
 #[cfg(feature = "raw")]
 pub(crate) use race::{HEAD_START, first_of};
 pub(crate) use random::Random;

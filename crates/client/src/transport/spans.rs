@@ -43,5 +43,5 @@ pub(crate) fn interrupted(span: &Span, why: &dyn std::fmt::Debug) {
 
 /// Records that the watch ended with an error.
 pub(crate) fn failed(span: &Span, error: &crate::Error) {
-    span.in_scope(|| tracing::debug!(target: "stentor_client", %error, "the watch ends"));
+    span.in_scope(|| tracing::debug!(target: "stentor_client", error = format_args!("{error:#}"), "the watch ends"));
 }

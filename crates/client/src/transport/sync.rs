@@ -65,7 +65,7 @@ async fn sync_periodically(core: Core, interval: Duration) {
         tokio::time::sleep(pause).await;
         match core.sync_endpoints().await {
             Err(error) if error.kind() == ErrorKind::Closed => return,
-            Err(error) => tracing::debug!(%error, "can't sync endpoints from the cluster"),
+            Err(error) => tracing::debug!(error = format_args!("{error:#}"), "can't sync endpoints from the cluster"),
             Ok(()) => {}
         }
     }

@@ -43,8 +43,8 @@ pub(crate) mod stm;
 use stentor_proto::debug_fields;
 
 pub use stentor_proto::kv::{
-    Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject, TxnOutcome, delete, delete_range,
-    each, get, key, list, nested, put,
+    Comparable, Compare, DeleteOp, GetOp, ListOp, Nested, Op, OpResult, Operand, PutOp, Subject, TxnOutcome, delete,
+    delete_range, each, get, key, list, nested, put,
 };
 
 use crate::awaitable::awaitable;

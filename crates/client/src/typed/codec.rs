@@ -49,13 +49,12 @@ pub trait Codec<T>: Send + Sync + 'static {
     /// Returns an error for invalid data.
     fn decode(&self, bytes: &[u8]) -> Result<T, BoxError>;
 
-    /// Encodes a value that replaces a stored one, and keeps the fields of that which `T` doesn't have. By default,
-    /// nothing is kept.
+    /// Checks that `T` knows every field of a stored value that is about to be updated. By default nothing is checked, so
+    /// an update drops whatever [`decode`](Self::decode) ignores.
     ///
     /// # Errors
-    /// Returns the errors of [`encode`](Self::encode), or an error if it is uncertain where such a field belongs.
-    fn encode_over(&self, value: &T, stored: &[u8]) -> Result<Bytes, BoxError> {
-        let _ = stored;
-        self.encode(value)
+    /// Returns an error that names a field which would be lost.
+    fn check_known(&self, _stored: &[u8]) -> Result<(), BoxError> {
+        Ok(())
     }
 }

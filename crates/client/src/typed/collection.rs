@@ -4,8 +4,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use stentor_proto::debug_fields;
 
-use crate::reason::{BoxError, Reason};
+use crate::client::Claim;
+use crate::reason::{BoxError, Reason, describe};
 use crate::reflector::{Latest, ReflectBuilder};
+use crate::transport::runtime;
 use crate::txn::stm::Transaction;
 use crate::txn::{delete, key, put};
 use crate::typed::Codec;
@@ -23,13 +25,26 @@ pub struct Collection<T> {
     codec: Arc<dyn Codec<T>>,
     /// Lease for new and changed keys.
     lease: Option<LeaseId>,
+    unknown_fields: UnknownFields,
+}
+
+/// What an update does if the stored value has fields that the type doesn't know.
+#[derive(Clone, Copy, PartialEq)]
+enum UnknownFields {
+    Refuse,
+    Drop,
 }
 
 impl Client {
     /// Returns the collection of the keys with a prefix, with a custom encoding; see [`Codec`]. The prefix usually ends
     /// with a slash.
     pub fn collection<T: 'static>(&self, prefix: impl IntoBytes, codec: impl Codec<T>) -> Collection<T> {
-        Collection { client: self.namespaced(prefix), codec: Arc::new(codec), lease: None }
+        Collection {
+            client: self.namespaced(prefix),
+            codec: Arc::new(codec),
+            lease: None,
+            unknown_fields: UnknownFields::Refuse,
+        }
     }
 }
 
@@ -53,6 +68,13 @@ impl<T: Send + Sync + 'static> Collection<T> {
         Collection { lease: Some(lease.into()), ..self.clone() }
     }
 
+    /// Returns a collection of the same keys whose updates discard the stored fields that `T` doesn't know, instead of
+    /// failing with [`UnknownField`](ErrorKind::UnknownField). Use it once no program needs those fields any more.
+    #[must_use]
+    pub fn dropping_unknown_fields(&self) -> Collection<T> {
+        Collection { unknown_fields: UnknownFields::Drop, ..self.clone() }
+    }
+
     /// Reads a key. Returns `None` if it doesn't exist.
     ///
     /// # Errors
@@ -66,8 +88,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
         pair.map(|pair| self.decode(pair)).transpose()
     }
 
-    /// Creates or replaces a key with exactly this value. To keep the fields of the stored value that `T` doesn't have,
-    /// or to change a value that others change too, use [`update`](Self::update).
+    /// Creates or replaces a key with exactly this value. The stored value isn't read, so all its fields are lost.
+    /// To change a value that others change too, use [`update`](Self::update).
     ///
     /// # Errors
     /// Returns [`InvalidArgument`](ErrorKind::InvalidArgument) if the value can't be encoded, and the errors of
@@ -99,7 +121,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     }
 
     /// Replaces the value of a key if it has not changed since `entry` was read. Returns the revision, or `None` if the
-    /// key was changed or deleted. Unknown fields and the lease are kept, as by [`update`](Self::update).
+    /// key was changed or deleted. The lease is kept, as by [`update`](Self::update).
     ///
     /// ```no_run
     /// # #[cfg(feature = "json")]
@@ -113,14 +135,16 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// ```
     ///
     /// # Errors
-    /// Returns the errors of [`put`](Self::put).
+    /// Returns [`UnknownField`](ErrorKind::UnknownField) if the stored value has a field that `T` doesn't know, and the
+    /// errors of [`put`](Self::put).
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may or may not have been applied.
     pub async fn replace(&self, entry: &Entry<T>, value: &T) -> Result<Option<Revision>> {
         let pair = &entry.pair;
         let lease = self.lease.or(entry.pair.lease());
-        self.swap(pair.key().clone(), self.encode_over(value, pair)?, pair.mod_revision(), lease).await
+        self.check_known(pair)?;
+        self.swap(pair.key().clone(), self.encode(value)?, pair.mod_revision(), lease).await
     }
 
     async fn swap(
@@ -144,7 +168,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// Changes the value of a key with a function, and returns the new value. If another client changes the key at the
     /// same time, the function runs again with that client's value (compare-and-set), so no update is lost.
     ///
-    /// Fields of the stored value that `T` doesn't have are kept, if the [`Codec`] can do that, as JSON can.
+    /// Updates of one key through a client and its clones take turns, so only other writers cause such a conflict.
     ///
     /// Nothing is written if the encoding stays the same, or if the values are equal and their encodings differ only in
     /// order: that of fields and elements for JSON, that of bytes otherwise.
@@ -173,8 +197,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// Returns [`KeyNotFound`](ErrorKind::KeyNotFound) if the key doesn't exist; see
     /// [`update_or_insert`](Self::update_or_insert).
     /// Returns [`InvalidValue`](ErrorKind::InvalidValue) if its value can't be decoded,
-    /// [`InvalidArgument`](ErrorKind::InvalidArgument) if the new one can't be encoded or the owner of an unknown field
-    /// is uncertain, and the errors of
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument) if the new one can't be encoded,
+    /// [`UnknownField`](ErrorKind::UnknownField) if the write would drop a field that `T` doesn't know, and the errors of
     /// [`Client::stm`], including [`Conflict`](ErrorKind::Conflict) if other clients were faster in each of
     /// 64 attempts.
     ///
@@ -227,12 +251,19 @@ impl<T: Send + Sync + 'static> Collection<T> {
     where
         T: PartialEq,
     {
+        runtime::current()?;
+        // If n updates raced, they would need up to n² attempts. Turns only save that work, so an update goes ahead if its
+        // queue stalls: timeouts would otherwise add up in an outage, and a future that isn't polled would block the key.
+        let Client { core, namespace, updates, .. } = &self.client;
+        let patience = core.call_timeout.unwrap_or(core.pool.try_timeout());
+        let turn = &updates.claim_unless_stalled(&namespace.absolute(&key), patience).await;
         let change = Mutex::new(change);
         let run = |transaction: Transaction| {
             let key = key.clone();
             let change = &change;
             async move {
                 let pair = transaction.stored(&key).await?;
+                turn.iter().for_each(Claim::advance);
                 let current = || pair.clone().map(|pair| self.decode(pair).map(Entry::into_value)).transpose();
                 let value = change.lock()(current()?)?;
                 let old_lease = pair.as_ref().and_then(KeyValue::lease);
@@ -244,11 +275,11 @@ impl<T: Send + Sync + 'static> Collection<T> {
                     self.encode(&old)
                         .is_ok_and(|it| it == encoded || (old == value && unordered(&it) == unordered(&encoded)))
                 };
-                if current()?.is_some_and(is_same) && lease == old_lease {
-                    return Ok((pair, None, value));
-                }
+                let is_unchanged = current()?.is_some_and(is_same);
                 let after = match &pair {
-                    Some(stored) => self.encode_over(&value, stored)?,
+                    Some(_) if is_unchanged && lease == old_lease => return Ok((pair, None, value)),
+                    Some(stored) if is_unchanged => stored.value().clone(),
+                    Some(stored) => self.check_known(stored).map(|()| encoded)?,
                     None => encoded,
                 };
                 match lease {
@@ -339,8 +370,16 @@ impl<T: Send + Sync + 'static> Collection<T> {
         self.codec.encode(value).map_err(not_encodable)
     }
 
-    fn encode_over(&self, value: &T, stored: &KeyValue) -> Result<Bytes> {
-        self.codec.encode_over(value, stored.value()).map_err(not_encodable)
+    fn check_known(&self, stored: &KeyValue) -> Result<()> {
+        if self.unknown_fields == UnknownFields::Drop {
+            return Ok(());
+        }
+        self.codec.check_known(stored.value()).map_err(|error| {
+            // The codec's error is the message rather than its source, since it names the field.
+            let key = stored.key().escape_ascii();
+            let text = format!("{key}: {}; to discard the field, use `dropping_unknown_fields`", describe(&*error));
+            Error::with(ErrorKind::UnknownField, text)
+        })
     }
 
     fn decode(&self, pair: KeyValue) -> Result<Entry<T>> {
@@ -369,7 +408,7 @@ fn not_encodable(error: BoxError) -> Error {
 // Implemented manually, since `derive` would require `T: Clone`.
 impl<T> Clone for Collection<T> {
     fn clone(&self) -> Self {
-        Collection { client: self.client.clone(), codec: self.codec.clone(), lease: self.lease }
+        Collection { client: self.client.clone(), codec: self.codec.clone(), ..*self }
     }
 }
 

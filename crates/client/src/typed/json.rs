@@ -10,25 +10,23 @@ use crate::{Client, IntoBytes};
 ///
 /// # Unknown fields
 ///
-/// [`Collection::update`] and [`Collection::replace`] keep the fields of the stored value that the type doesn't have, at
-/// any depth, so that an older version of a program doesn't erase what a newer one has written.
+/// An older version of a program must not erase what a newer one has written. So [`Collection::update`] and
+/// [`Collection::replace`] fail with [`UnknownField`](crate::ErrorKind::UnknownField) if the stored value has a field, at
+/// any depth, that the type doesn't know. To keep such fields, give each struct a place for them:
 ///
-/// Such a field belongs to its object, and is removed with it. An object in a field or a map is identified by its name
-/// there, as long as one of the known strings, numbers or booleans in it keeps its value.
-/// An element of a list has no name, so it is identified by its value, and may move.
+/// ```
+/// #[derive(PartialEq, serde::Serialize, serde::Deserialize)]
+/// struct Owner {
+///     user: String,
+///     #[serde(flatten)]
+///     rest: serde_json::Map<String, serde_json::Value>,
+/// }
+/// ```
 ///
-/// The write fails with [`InvalidArgument`](crate::ErrorKind::InvalidArgument) if the owner of an unknown field is
-/// uncertain:
+/// To discard them, use [`Collection::dropping_unknown_fields`].
 ///
-/// - It disappears while another object appears. A changed element of a list looks like that, and a renamed entry of a map.
-///   So does an inner object whose known values all change, even if it has only one.
-/// - It takes over the value of another object that changes or appears, or the reverse, as in a swap.
-/// - It is one of several equal elements, and their number changes.
-///
-/// Assigning another object looks like an edit if the two have a value in common, if one has no values, or if it is the
-/// whole document. The new object then gets the unknown fields of the old one. Use [`Collection::put`] to discard them.
-///
-/// To avoid all of this, give the type a field `#[serde(flatten)] rest: serde_json::Map<String, serde_json::Value>`.
+/// The value is decoded once more for each field that the type doesn't write back, such as an alias. If that adds up to
+/// more than 256 MiB, the write fails in the same way.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Json;
 
@@ -41,9 +39,9 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
         Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn encode_over(&self, value: &T, stored: &[u8]) -> Result<Bytes, BoxError> {
-        let reread = |text: &[u8]| serde_json::to_vec(&serde_json::from_slice::<T>(text).ok()?).ok();
-        Ok(unknown::keep(stored, serde_json::to_vec(value)?, &reread)?.into())
+    fn check_known(&self, stored: &[u8]) -> Result<(), BoxError> {
+        let reread = |text: &[u8]| serde_json::to_string(&serde_json::from_slice::<T>(text)?);
+        Ok(unknown::check(stored, &reread, unknown::BUDGET_BYTES)?)
     }
 }
 

@@ -29,13 +29,13 @@
 //! | write only if a key has not changed since I read it | [`replace`](Collection::replace), [`delete_unchanged`](Collection::delete_unchanged) |
 //! | write only while I hold a lock or leadership | [`fenced`](Collection::fenced) |
 //!
-//! With JSON, `update` and `replace` keep the fields that the type doesn't have. `put` replaces the whole value.
+//! With JSON, `update` and `replace` refuse to drop fields that the type doesn't know. `put` replaces the whole value.
 
 // | module | purpose |
 // |---|---|
 // | `codec` | the encoding of values |
 // | `json` | JSON, by serde |
-// | `unknown` | keeps the JSON fields that a type lacks |
+// | `unknown` | finds the JSON fields that a type lacks |
 // | `collection` | reads and writes |
 
 mod codec;

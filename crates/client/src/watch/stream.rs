@@ -41,8 +41,8 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     backpressure: Option<Buffer>,
     report: impl Fn(Report) -> Fut,
 ) -> Result<(), Fault> {
-    let token = core.auth.token(refused).await?;
-    let connection = core.pool.connection(Purpose::Watch, avoid).await;
+    let token = core.pool.unless_replaced(core.auth.token(refused)).await??;
+    let connection = core.pool.unless_replaced(core.pool.connection(Purpose::Watch, avoid)).await?;
     let called = connection.clone();
     let fault = |status| called.state.fault(&status);
     let mut request = Request::new(UnboundedReceiverStream::new(requests));

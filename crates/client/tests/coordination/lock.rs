@@ -3,6 +3,7 @@ use std::time::Duration;
 use prost::Message as _;
 use stentor_client::txn::put;
 use stentor_client::{ErrorKind, LeaseLoss, LeaseState, OwnershipLoss, Revision};
+use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::compare::TargetUnion;
 use stentor_proto::etcdserverpb::request_op::Request;
@@ -351,4 +352,35 @@ async fn a_doubtful_lease_holds_no_lock() {
     server.network.refuse_connections(false);
     failed(soon(waiting).await.unwrap(), ErrorKind::LeaseLost);
     soon(ending).await.unwrap().unwrap();
+}
+
+/// Checks the bound in the documentation of the crate, wherever the outage falls between two renewals.
+#[tokio::test(start_paused = true)]
+async fn locks_survive_two_thirds_of_their_ttl_minus_the_time_to_reconnect() {
+    const TTL: Duration = Duration::from_secs(10);
+    let server = TestServer::start().await;
+    let losses = async |outage: Duration, is_silent: bool| {
+        let mut losses = 0;
+        for step in 0..17 {
+            let [broken, healed] = [server.other_network(), server.other_network()];
+            let start = Instant::now() + Duration::from_millis(200) * (step + 1);
+            let network = broken.clone();
+            let dial =
+                move |_| std::future::ready(if Instant::now() < start + outage { &network } else { &healed }.dial());
+            let client = server.builder().connector(dial).seed(step.into()).build().unwrap();
+            let guard = client.lock("/l").ttl(TTL).await.unwrap();
+            assert!(tokio::time::timeout_at(start, guard.lost()).await.is_err());
+            if is_silent {
+                broken.set(Mode::Held)
+            } else {
+                broken.disconnect()
+            }
+            losses += u32::from(tokio::time::timeout(2 * TTL, guard.lost()).await.is_ok());
+            client.close().await.unwrap();
+        }
+        losses
+    };
+    assert_eq!(losses(TTL * 2 / 3 - Duration::from_secs(1), false).await, 0);
+    assert_eq!(losses(TTL * 2 / 3 - Duration::from_secs(3), true).await, 0);
+    assert!(losses(TTL * 3 / 4, false).await > 0);
 }

@@ -142,7 +142,8 @@ async fn a_scan_ends_if_another_cluster_answers() {
     for server in [&server, &other] {
         server.client().put_all(numbered(MANY, "x")).await.unwrap();
     }
-    let mut list = server.client().history().list(KeyRange::all(), Moment::Now);
+    let client = server.builder().accept_replaced_cluster().build().unwrap();
+    let mut list = client.history().list(KeyRange::all(), Moment::Now);
     list.next().await.unwrap().unwrap();
     server.network.disconnect();
     server.network.join(other.port());

@@ -203,7 +203,7 @@ async fn a_replaced_store_is_merged_as_a_difference() {
     old.put("other", "1").await;
     new.put("other", "2").await;
     let newest = new.put("new", "1").await;
-    let copy = network.client().reflect(KeyRange::all()).start();
+    let copy = network.builder().accept_replaced_cluster().build().unwrap().reflect(KeyRange::all()).start();
     soon(copy.ready()).await.unwrap();
     let (_, mut changes) = copy.subscribe();
     network.disconnect();

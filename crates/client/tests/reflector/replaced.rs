@@ -48,7 +48,7 @@ fn client(new_is_behind: bool) -> Client {
             }
         }
     });
-    builder.build().unwrap()
+    builder.accept_replaced_cluster().build().unwrap()
 }
 
 /// Checks that a call failed because the history was replaced, and returns the id of the new cluster.

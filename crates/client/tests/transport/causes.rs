@@ -14,8 +14,9 @@ async fn errors_of_connections_are_kept_and_reported_once() {
     let refuse = |_| std::future::ready(Err::<tokio::io::DuplexStream, _>(io::ErrorKind::PermissionDenied.into()));
     let client = Client::builder(["a:1", "b:1"]).connector(refuse).build().unwrap();
     let error = client.get("k").await.unwrap_err();
-    assert!(error.source().is_none() && error.to_string().contains("permission denied"), "{error}");
-    let source = error.reason().and_then(|source| source.downcast_ref::<io::Error>());
+    assert_eq!(error.to_string(), "no endpoint is available: cannot reach a:1; cannot reach b:1");
+    assert!(format!("{error:#}").ends_with("a:1: permission denied; cannot reach b:1: permission denied"), "{error:#}");
+    let source = error.source().and_then(|source| source.downcast_ref::<io::Error>());
     assert_eq!(source.map(io::Error::kind), Some(io::ErrorKind::PermissionDenied), "{error:?}");
 }
 

@@ -1,5 +1,6 @@
 //! Tests of passwords and tokens, both fixed and from a source in the program.
 
+use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -270,7 +271,7 @@ async fn failing_credential_sources_are_retried_until_the_deadline() {
     let error = client.get("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("the vault is sealed"), "{error}");
-    assert_eq!(error.reason().unwrap().to_string(), "the vault is sealed");
+    assert_eq!(error.source().unwrap().to_string(), "the vault is sealed");
     assert!(vault.asked.load(Ordering::Relaxed) > 3);
     let waiting = tokio::spawn(async move { get(&client).await });
     tokio::task::yield_now().await;

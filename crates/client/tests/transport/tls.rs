@@ -1,5 +1,6 @@
 //! Tests of certificate verification and client certificates.
 
+use std::error::Error as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -105,7 +106,7 @@ async fn servers_with_another_authority_or_name_are_refused() {
     let error = scene.connect(Tls::new().ca_pem(Authority::new().pem)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
     assert!(error.to_string().contains("UnknownIssuer") && !error.is_retryable(), "{error}");
-    assert!(error.reason().is_some_and(|source| source.is::<rustls::Error>()), "{error:?}");
+    assert!(error.source().is_some_and(|source| source.is::<rustls::Error>()), "{error:?}");
     let error = scene.call(scene.trust().server_name("b")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
     // The address doesn't match the name in the certificate.
@@ -325,7 +326,7 @@ fn invalid_tls_settings_are_refused_when_building() {
         assert!(error.to_string().contains(word), "{word}: {error}");
     }
     let missing = build(Tls::new().ca_file("/nonexistent/ca.pem"));
-    assert!(missing.reason().is_some_and(|source| source.is::<std::io::Error>()), "{missing:?}");
+    assert!(missing.source().is_some_and(|source| source.is::<std::io::Error>()), "{missing:?}");
     assert_eq!(build(trusting().server_name("no name")).kind(), ErrorKind::InvalidEndpoint);
 }
 

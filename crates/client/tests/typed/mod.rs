@@ -1,8 +1,10 @@
 //! Tests of collections with typed values.
 
 mod controller;
+mod turns;
 mod unknown;
 
+use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -196,35 +198,26 @@ async fn values_that_cannot_be_encoded_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_writes_but_put_keep_unknown_fields() {
+async fn a_replacement_keeps_the_lease_and_needs_the_current_entry() {
     let server = TestServer::start().await;
     let jobs = jobs(&server);
-    let has = async |runs: u32| {
-        let stored = jobs.get("a").await.unwrap().unwrap();
-        assert_eq!(stored.pair().value_str().unwrap(), format!(r#"{{"command":"tar","runs":{runs},"owner":"a"}}"#));
-        stored
-    };
-    server.put("/jobs/a", r#"{"owner":"a","command":"tar","runs":0}"#).await;
-    let updated = jobs.update("a", |job| job.runs = 1).await.unwrap();
-    assert_eq!(has(1).await.pair(), updated.pair());
-    jobs.update_or_insert("a", |_| job("tar", 2)).await.unwrap();
-    has(2).await;
     let lease = lease(&server).await;
-    jobs.with_lease(lease).update("a", |job| job.runs = 3).await.unwrap();
-    let read = has(3).await;
+    let read = jobs.with_lease(lease).update_or_insert("a", |_| job("tar", 3)).await.unwrap();
     assert!(jobs.replace(&read, &job("tar", 4)).await.unwrap().is_some());
     assert_eq!(jobs.replace(&read, &job("tar", 5)).await.unwrap(), None);
-    assert_eq!(has(4).await.pair().lease(), Some(lease));
+    let stored = jobs.get("a").await.unwrap().unwrap();
+    assert_eq!((stored.runs, stored.pair().lease()), (4, Some(lease)));
+}
 
-    jobs.put("a", &job("tar", 6)).await.unwrap();
-    assert_eq!(jobs.get("a").await.unwrap().unwrap().pair().value_str(), Some(r#"{"command":"tar","runs":6}"#));
-
-    // A put repairs an invalid value.
+#[tokio::test(start_paused = true)]
+async fn a_put_repairs_an_invalid_value() {
+    let server = TestServer::start().await;
+    let jobs = jobs(&server);
     server.put("/jobs/a", "{").await;
     let error = jobs.get("a").await.unwrap_err();
     assert!(
         error
-            .reason()
+            .source()
             .unwrap()
             .downcast_ref::<stentor_client::DecodeError>()
             .unwrap()

@@ -26,7 +26,7 @@ pub(crate) async fn run(relay: &Relay) -> Infallible {
             Ok(oldest) if oldest > floor => relay.source_was_compacted(oldest).await,
             Ok(_) => {}
             // Copying changes has the same problem and reports it.
-            Err(error) => debug!(%error, "can't check whether the source was compacted"),
+            Err(error) => debug!(error = format_args!("{error:#}"), "can't check whether the source was compacted"),
         }
     }
 }

@@ -221,7 +221,11 @@ async fn copy_changes(relay: &Relay, watch: &mut Watch, since: Since) -> Result<
                 relay.verification.interrupted();
                 relay.metrics.interruptions.inc();
                 relay.set_connected(false);
-                warn!(%error, revision = relay.revision().get(), "lost the source: serving older data");
+                warn!(
+                    error = format_args!("{error:#}"),
+                    revision = relay.revision().get(),
+                    "lost the source: serving older data"
+                );
             }
             Some(Ok(WatchItem::Interrupted(_))) => relay.verification.interrupted(),
             Some(Ok(WatchItem::Resumed { endpoint, gap })) => {
@@ -312,9 +316,12 @@ pub(crate) async fn retry_after(relay: &Relay, error: Error) -> Result<(), CopyE
         }
         ErrorKind::HistoryReset => return Err(CopyError::Replaced(error)),
         ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => {
-            warn!(%error, "the source refuses this relay: its user needs read permission for its keys");
+            warn!(
+                error = format_args!("{error:#}"),
+                "the source refuses this relay: its user needs read permission for its keys"
+            );
         }
-        _ => warn!(%error, "can't copy from the source: retrying"),
+        _ => warn!(error = format_args!("{error:#}"), "can't copy from the source: retrying"),
     }
     sleep(RETRY_DELAY).await;
     Ok(())

@@ -185,7 +185,7 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
             Err(AttemptError::Source(error)) => {
                 // The next attempt uses a later revision.
                 if error.kind() != ErrorKind::Compacted {
-                    warn!(%error, "can't compare the copy with the source: retrying");
+                    warn!(error = format_args!("{error:#}"), "can't compare the copy with the source: retrying");
                 }
                 sleep(RETRY_DELAY).await;
             }

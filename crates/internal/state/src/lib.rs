@@ -38,6 +38,7 @@
 //! ```
 
 mod alarm;
+mod ancestors;
 mod answer;
 mod apply;
 pub mod auth;

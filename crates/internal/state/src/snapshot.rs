@@ -8,7 +8,7 @@ use stentor_mvcc::{Error, LogPosition};
 
 pub use crate::table_rows::TableRows;
 use crate::tables::Purpose;
-use crate::{Store, View, alarm, identity, lineage, version};
+use crate::{Store, View, alarm, ancestors, identity, lineage, version};
 
 impl Store {
     /// Starts a snapshot of the current state for a backup, without the members of the cluster. `server_version` is stored in the header.
@@ -17,7 +17,11 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn snapshot(&self, server_version: &str) -> Result<SnapshotReader, Error> {
         let view = self.view();
-        self.snapshot_with(server_version, &view, view.tables().records(Purpose::Backup))
+        let mut tables = view.tables().clone();
+        if let Some(identity) = self.identity()? {
+            tables.ancestors = ancestors::of_backup(&view, identity.cluster_id).into();
+        }
+        self.snapshot_with(server_version, &view, tables.records(Purpose::Backup))
     }
 
     /// Like [`Store::snapshot`], but includes the members of the cluster, for sending the snapshot to a member. Also

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use prost::Message;
 use stentor_mvcc::engine::{Engine, Family};
 use stentor_mvcc::{Error, Extension, LeaseId};
-use stentor_proto::storagepb::{ClockJumps, ForkRecord, JournalCursor, LineageRecord};
+use stentor_proto::storagepb::{Ancestors, ClockJumps, ForkRecord, JournalCursor, LineageRecord};
 
 use crate::alarm::Alarms;
-use crate::{Auth, Leases, Members, alarm, auth, clock, journal, lease, lineage, member, relayed, version};
+use crate::{Auth, Leases, Members, alarm, ancestors, auth, clock, journal, lease, lineage, member, relayed, version};
 
 /// Leases, alarms, members, users and roles. Each row is a record in [`Family::Meta`].
 ///
@@ -24,6 +24,7 @@ pub struct Tables {
     /// The keys are copies of those of another cluster, which has their leases.
     pub(crate) is_relay: bool,
     pub(crate) lineage: LineageRecord,
+    pub(crate) ancestors: Arc<Ancestors>,
     pub(crate) fork: Option<ForkRecord>,
     pub(crate) journal: Option<JournalCursor>,
     /// Cluster version.
@@ -49,6 +50,7 @@ impl Tables {
         let members = self.members.records().filter(|_| is_for_member);
         let rows = self.leases.records().chain(self.alarms.records()).chain(members);
         let singles = [
+            (ancestors::KEY, self.ancestors.encode_to_vec(), !self.ancestors.cluster_ids.is_empty()),
             (clock::KEY, self.clock.encode_to_vec(), !self.clock.jumps.is_empty()),
             (relayed::KEY, Vec::new(), self.is_relay),
             (lineage::KEY, self.lineage.encode_to_vec(), is_for_member && self.lineage != Default::default()),
@@ -73,6 +75,7 @@ impl Extension for Tables {
             clock: Arc::new(load_record(engine, clock::KEY)?.unwrap_or_default()),
             is_relay: relayed::load(engine)?,
             lineage: lineage::lineage(engine)?,
+            ancestors: Arc::new(load_record(engine, ancestors::KEY)?.unwrap_or_default()),
             fork: load_record(engine, lineage::FORK_KEY)?,
             journal: journal::journal_cursor(engine)?,
             version: version::of(engine)?,

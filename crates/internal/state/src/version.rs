@@ -9,7 +9,7 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};
 
 use crate::tables::Group;
-use crate::{alarm, auth, clock, identity, journal, lease, lineage, member, relayed};
+use crate::{alarm, ancestors, auth, clock, identity, journal, lease, lineage, member, relayed};
 
 /// The highest cluster version that this program supports.
 pub const SUPPORTED: u32 = 1;
@@ -25,6 +25,7 @@ pub(crate) fn introduced_in(key: &[u8]) -> Option<u32> {
     let is_row = |prefixes: &[&[u8]]| prefixes.iter().any(|prefix| key.starts_with(prefix));
     match key {
         KEY
+        | ancestors::KEY
         | clock::KEY
         | identity::KEY
         | journal::KEY

@@ -715,6 +715,21 @@ pub struct Queue {
     #[prost(message, repeated, tag = "3")]
     pub first: ::prost::alloc::vec::Vec<super::super::super::mvccpb::KeyValue>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescentRequest {
+    /// the cluster that the question is meant for; a proxy may pass it to another one
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    /// ids of the clusters from which it may descend
+    #[prost(fixed64, repeated, tag = "2")]
+    pub ancestors: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescentResponse {
+    /// this is that cluster, and one or more restores lead to it from one of the ancestors
+    #[prost(bool, tag = "1")]
+    pub descends: bool,
+}
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1003,6 +1018,34 @@ pub mod introspection_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Confirms that this cluster was restored from a backup of another one. It needs no login, since a client asks before
+        /// it accepts a token from this cluster, and therefore reveals no ids.
+        pub async fn descent(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescentRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescentResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/stentor.introspection.v1.Introspection/Descent",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("stentor.introspection.v1.Introspection", "Descent"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1059,6 +1102,12 @@ pub mod introspection_server {
             &self,
             request: tonic::Request<super::QueuesRequest>,
         ) -> std::result::Result<tonic::Response<super::QueuesResponse>, tonic::Status>;
+        /// Confirms that this cluster was restored from a backup of another one. It needs no login, since a client asks before
+        /// it accepts a token from this cluster, and therefore reveals no ids.
+        async fn descent(
+            &self,
+            request: tonic::Request<super::DescentRequest>,
+        ) -> std::result::Result<tonic::Response<super::DescentResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct IntrospectionServer<T> {
@@ -1389,6 +1438,51 @@ pub mod introspection_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = QueuesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/stentor.introspection.v1.Introspection/Descent" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescentSvc<T: Introspection>(pub Arc<T>);
+                    impl<
+                        T: Introspection,
+                    > tonic::server::UnaryService<super::DescentRequest>
+                    for DescentSvc<T> {
+                        type Response = super::DescentResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DescentRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Introspection>::descent(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescentSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

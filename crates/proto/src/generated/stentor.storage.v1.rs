@@ -116,6 +116,12 @@ pub struct LineageRecord {
     #[prost(bool, tag = "4")]
     pub needs_bump: bool,
 }
+/// The clusters through whose backups a store has come, oldest first.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Ancestors {
+    #[prost(fixed64, repeated, tag = "1")]
+    pub cluster_ids: ::prost::alloc::vec::Vec<u64>,
+}
 /// Says that a member must leave its cluster and begin a lineage of its own before it serves. It is not replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForkRecord {

@@ -107,6 +107,7 @@ pub static METHODS: &[Method] = methods! {
         "Diagnostics" Unary Administrator Reads Serves Administration ["introspection/diagnostics"]
         "Leases"      Unary User          Reads Serves ForwardLarge   ["introspection/leases"]
         "Queues"      Unary User          Reads Serves ForwardLarge   ["introspection/queues"]
+        "Descent"     Unary Public        Reads Serves Forward        ["introspection/descent"]
     }
     "stentor.history.v1.History" {
         // Only the source of a relay knows when its changes were made.

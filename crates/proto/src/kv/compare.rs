@@ -1,4 +1,3 @@
-use std::convert::identity;
 use std::fmt;
 
 use bytes::Bytes;
@@ -80,43 +79,60 @@ impl Subject {
     }
 }
 
-/// Implements the comparisons of an operand.
-macro_rules! comparisons {
-    ($of:ty, $other:ty, $into:expr) => {
-        // The methods have the names of the comparison operators, but can't implement their traits, which return
-        // `bool`.
-        #[allow(clippy::should_implement_trait)]
-        impl Operand<$of> {
-            /// Requires that the operand is equal to `other`.
-            pub fn eq(self, other: $other) -> Compare {
-                self.compare(CompareResult::Equal, $into(other))
-            }
-
-            /// Requires that the operand is not equal to `other`.
-            pub fn ne(self, other: $other) -> Compare {
-                self.compare(CompareResult::NotEqual, $into(other))
-            }
-
-            /// Requires that the operand is greater than `other`.
-            pub fn gt(self, other: $other) -> Compare {
-                self.compare(CompareResult::Greater, $into(other))
-            }
-
-            /// Requires that the operand is less than `other`.
-            pub fn lt(self, other: $other) -> Compare {
-                self.compare(CompareResult::Less, $into(other))
-            }
-        }
-    };
+/// A value that an [`Operand<T>`] can be compared with.
+pub trait Comparable<T> {
+    /// Converts it to the type of the operand.
+    fn into_operand(self) -> T;
 }
 
-// Numbers have a fixed type, so that literals work.
-comparisons!(u64, u64, identity);
-comparisons!(Revision, Revision, identity);
-comparisons!(Bytes, impl IntoBytes, IntoBytes::into_bytes);
-comparisons!(Option<LeaseId>, impl Into<Option<LeaseId>>, Into::into);
+// No other integer implements this, so that literals work.
+impl Comparable<u64> for u64 {
+    fn into_operand(self) -> u64 {
+        self
+    }
+}
 
+impl Comparable<Revision> for Revision {
+    fn into_operand(self) -> Revision {
+        self
+    }
+}
+
+impl<B: IntoBytes> Comparable<Bytes> for B {
+    fn into_operand(self) -> Bytes {
+        self.into_bytes()
+    }
+}
+
+impl<L: Into<Option<LeaseId>>> Comparable<Option<LeaseId>> for L {
+    fn into_operand(self) -> Option<LeaseId> {
+        self.into()
+    }
+}
+
+// The methods have the names of the comparison operators, but can't implement their traits, which return `bool`.
+#[allow(clippy::should_implement_trait)]
 impl<T> Operand<T> {
+    /// Requires that the operand is equal to `other`.
+    pub fn eq(self, other: impl Comparable<T>) -> Compare {
+        self.compare(CompareResult::Equal, other.into_operand())
+    }
+
+    /// Requires that the operand is not equal to `other`.
+    pub fn ne(self, other: impl Comparable<T>) -> Compare {
+        self.compare(CompareResult::NotEqual, other.into_operand())
+    }
+
+    /// Requires that the operand is greater than `other`.
+    pub fn gt(self, other: impl Comparable<T>) -> Compare {
+        self.compare(CompareResult::Greater, other.into_operand())
+    }
+
+    /// Requires that the operand is less than `other`.
+    pub fn lt(self, other: impl Comparable<T>) -> Compare {
+        self.compare(CompareResult::Less, other.into_operand())
+    }
+
     fn compare(self, result: CompareResult, other: T) -> Compare {
         Compare { range: self.range, result, with: (self.with)(other) }
     }

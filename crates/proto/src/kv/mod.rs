@@ -13,7 +13,7 @@ mod nested;
 mod op;
 mod outcome;
 
-pub use compare::{Compare, Operand, Subject, each, key};
+pub use compare::{Comparable, Compare, Operand, Subject, each, key};
 pub use event::{EventKind, Prev, WatchEvent};
 pub use into_bytes::IntoBytes;
 pub use key_range::KeyRange;

@@ -126,6 +126,13 @@ fn decode<A: Message + Default>(answer: Bytes, member: &mut pb::CoveredMember) -
 
 #[tonic::async_trait]
 impl Introspection for IntrospectionService {
+    async fn descent(&self, request: Request<pb::DescentRequest>) -> Reply<pb::DescentResponse> {
+        let pb::DescentRequest { cluster_id, ancestors } = request.into_inner();
+        let descends = cluster_id == self.local.identity.cluster_id
+            && self.local.view().ancestors().iter().any(|id| ancestors.contains(id));
+        Ok(Response::new(pb::DescentResponse { descends }))
+    }
+
     async fn watchers(&self, request: Request<WatchersRequest>) -> Reply<WatchersResponse> {
         let request = request.into_inner();
         let query = Query::new(&request)?;

@@ -104,7 +104,7 @@ pub(crate) enum Failure {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Descriptors(#[from] descriptors::TooFew),
-    #[error("can't connect to --source: {0}")]
+    #[error("can't connect to --source: {0:#}")]
     Source(stentor_client::Error),
     #[error(transparent)]
     Copy(#[from] CopyError),

@@ -63,7 +63,8 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     };
     let endpoints: Vec<_> = relay.sources.clone().map(member::endpoint).collect();
     let connect = |endpoint: Endpoint| async move { TcpStream::connect(endpoint.to_string()).await };
-    let client = Client::builder(&endpoints).seed(random.next()).connector(connect).build()?;
+    let client =
+        Client::builder(&endpoints).accept_replaced_cluster().seed(random.next()).connector(connect).build()?;
     let source = Source::new(client).with_prefix(relay.prefix);
     let mut flags = vec!["relay".to_owned(), format!("--source={}", endpoints.join(","))];
     if relay.keeps_copy {

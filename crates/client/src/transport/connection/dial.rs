@@ -15,7 +15,7 @@ use crate::fault::Fault;
 use crate::reason::Reason;
 use crate::transport::connection::io::{Io, MonitoredIo};
 use crate::transport::connection::preface::Unusable;
-use crate::transport::connection::socket::Socket;
+use crate::transport::connection::socket;
 #[cfg(feature = "tls")]
 use crate::transport::connection::tls::Connector;
 use crate::transport::connection::{ChannelState, DialHistory, resolver};
@@ -41,7 +41,7 @@ impl Dial {
             Box::pin(async move {
                 let addresses = Vec::from_iter(found.await?);
                 let stream = resolver::connect(addresses, number, timeout).await?;
-                Ok(Box::new(Socket(stream)) as Box<dyn Io>)
+                Ok(Box::new(socket::eager(stream)) as Box<dyn Io>)
             })
         }))
     }
@@ -73,7 +73,7 @@ pub(crate) struct DialOptions {
     pub(crate) tls: Option<Arc<Connector>>,
     pub(crate) connect_timeout: Duration,
     /// Interval and timeout of the pings, sent only while a call or stream is open.
-    pub(crate) keep_alive: Option<KeepAlive>,
+    pub(crate) keep_alive: KeepAlive,
     pub(crate) observer: Observer,
     pub(crate) user_agent: HeaderValue,
 }
@@ -136,14 +136,13 @@ impl DialOptions {
     /// Opens an HTTP/2 connection, and waits until the server has sent its first frame.
     pub(crate) async fn open(&self, endpoint: &Endpoint, history: &Arc<DialHistory>) -> Result<Dialed, Fault> {
         let unreachable = |reason: Reason| Fault::Unreachable { endpoint: endpoint.to_string(), reason };
+        let keep_alive = self.keep_alive.for_connection();
         let mut transport = Channel::builder(endpoint.uri.clone())
+            .http2_keep_alive_interval(keep_alive.interval)
+            .keep_alive_timeout(keep_alive.timeout)
             .keep_alive_while_idle(false)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let keep_alive = self.keep_alive.as_ref().map(KeepAlive::for_connection);
-        if let Some(pings) = &keep_alive {
-            transport = transport.http2_keep_alive_interval(pings.interval).keep_alive_timeout(pings.timeout);
-        }
         if self.has_tls() {
             transport = transport.origin(endpoint.origin_of_tls());
         }

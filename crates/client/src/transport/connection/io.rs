@@ -260,10 +260,8 @@ impl AsyncRead for MonitoredIo {
         let new = buffer.filled().get(before..).unwrap_or_default();
         this.state.received(&read);
         this.inspect_preface(&read, new);
-        if this.frames.receive(new, &this.state.progress)
-            && let Some(pings) = &this.state.options.keep_alive
-        {
-            pings.slow_down();
+        if this.frames.receive(new, &this.state.progress) {
+            this.state.options.keep_alive.slow_down();
         }
         // Recorded before the HTTP/2 library fails the open calls, which then ask whether they were sent.
         if read.is_err() || new.is_empty() {

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::transport::activity::Activity;
+use crate::transport::Activity;
 
 /// Ping settings for connections with an open call or stream.
 #[derive(Clone)]

@@ -9,7 +9,9 @@
 //! | `io` | the byte stream below HTTP/2, and what it reveals about the server |
 //! | `preface` | recognizes an HTTP/2 server by the first bytes it sends |
 //! | `keepalive` | HTTP/2 pings, and servers that want fewer of them |
+//! | `activity` | notices arriving data, to tell a slow call from a silent one |
 
+mod activity;
 mod dial;
 mod io;
 mod keepalive;
@@ -31,6 +33,7 @@ use crate::fault::Fault;
 use crate::transport::token::Token;
 use crate::transport::{Unary, grpc};
 
+pub(crate) use activity::{Activity, Tracked};
 #[cfg(feature = "raw")]
 pub use dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 pub(crate) use dial::{Dial, DialOptions, Dialed, user_agent};

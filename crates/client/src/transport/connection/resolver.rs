@@ -191,7 +191,7 @@ mod tests {
                 #[cfg(feature = "tls")]
                 tls: None,
                 connect_timeout: Duration::from_secs(60),
-                keep_alive: None::<KeepAlive>,
+                keep_alive: KeepAlive::new(IDLE, IDLE),
                 observer: Observer::default(),
                 user_agent: user_agent("").unwrap(),
             }

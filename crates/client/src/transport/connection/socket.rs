@@ -8,19 +8,25 @@ use std::task::{Context, Poll, ready};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedReadHalf;
 use tokio::task::coop;
 
-/// A TCP stream whose reads return everything that the kernel has received.
+/// Returns a stream whose reads return everything that the kernel has received.
 ///
 /// tokio reads a socket only after its runtime has polled for events, which a busy or blocked runtime does late. A
 /// request would then be written to a connection that the server closed long ago, and its outcome would be unknown. The
 /// HTTP/2 library reads before it writes, so with this stream it finds the end of the connection first.
-pub(super) struct Socket(pub(super) TcpStream);
+pub(super) fn eager(stream: TcpStream) -> impl AsyncRead + AsyncWrite + Unpin {
+    let (reader, writer) = stream.into_split();
+    tokio::io::join(EagerReader(reader), writer)
+}
 
-impl Socket {
+struct EagerReader(OwnedReadHalf);
+
+impl EagerReader {
     /// Reads without asking tokio whether the socket is ready.
     fn read_now(&self, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
-        let socket = SockRef::from(&self.0);
+        let socket = SockRef::from(self.0.as_ref());
         // There is rarely anything to read, and a peek doesn't need the buffer to be initialized.
         socket.peek(&mut [MaybeUninit::uninit()])?;
         let bytes = (&*socket).read(buffer.initialize_unfilled())?;
@@ -29,7 +35,7 @@ impl Socket {
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for EagerReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -48,31 +54,5 @@ impl AsyncRead for Socket {
                 Poll::Ready(read)
             }
         }
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
     }
 }

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+
 use crate::endpoint::Endpoint;
 use crate::transport::connection::{Connection, DialHistory, Purpose};
 use crate::transport::pool::health::Health;
@@ -21,6 +24,8 @@ pub(super) struct PooledEndpoint {
     pub(super) endpoint: Endpoint,
     /// Connections by [`Purpose`].
     slots: [Slot; 5],
+    /// The task that checks the endpoint, or did so last.
+    pub(super) check: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 /// The connection of one purpose to one endpoint.
@@ -68,7 +73,7 @@ impl Endpoints {
 
 impl PooledEndpoint {
     fn new(endpoint: Endpoint) -> Arc<PooledEndpoint> {
-        Arc::new(PooledEndpoint { endpoint, slots: Default::default() })
+        Arc::new(PooledEndpoint { endpoint, slots: Default::default(), check: Mutex::default() })
     }
 
     pub(super) fn slot(&self, purpose: Purpose) -> &Slot {

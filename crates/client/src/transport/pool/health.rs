@@ -1,26 +1,76 @@
-//! Health of endpoints and the choice between them. Free of I/O and clocks.
+//! Decides which endpoints are healthy, and what to do about a silent call. Free of I/O and clocks.
+//!
+//! ```text
+//!          a call is silent            the check fails
+//! Usable ──────────────────► Suspect ──────────────────► Failed ◄── a call fails
+//!    ▲                          │                           │
+//!    └───── the check ends ─────┴── a check or call works ──┘
+//! ```
+//!
+//! Calls go to usable and suspect endpoints. Suspect and failed ones have a [check](super::check) running.
+//!
+//! A check can't tell whether a single call was lost or is merely slow. A *hedge* helps in the first case, and harms in
+//! the second. So one call tries it, and the other silent ones follow only if that has helped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::Backoff;
 use crate::fault::EndpointProblem;
-use crate::transport::{Pauses, Random};
+use crate::reason::Reason;
+use crate::transport::{Pauses, Purpose, Random};
+use crate::{Backoff, ErrorKind};
+
+#[derive(Debug)]
+enum State {
+    /// Has the time and the finding of the last check, if there was one.
+    Usable(Option<(Instant, Reason)>),
+    Suspect,
+    Failed {
+        since: Instant,
+    },
+}
 
 #[derive(Debug)]
 struct EndpointHealth {
-    /// Start of the current outage, during which only its prober contacts the endpoint.
-    failing_since: Option<Instant>,
+    state: State,
     pauses: Pauses,
-    /// True while a task probes the endpoint.
-    has_prober: bool,
     /// Start of the current period without failures. After a long one, delays start again at the minimum.
     healthy_since: Option<Instant>,
     /// Last failure and its time, kept after recovery.
     last_problem: Option<(EndpointProblem, Instant)>,
 }
+
+/// A call that receives nothing.
+pub(crate) struct Silence {
+    pub(crate) purpose: Purpose,
+    pub(crate) since: Instant,
+    /// Time in which an answer is expected.
+    pub(crate) patience: Duration,
+    /// Number of hedges that the call has had.
+    pub(crate) hedges: u32,
+    /// True if its connection has proved unhealthy.
+    pub(crate) has_failed: bool,
+}
+
+/// What earlier hedges have shown.
+#[derive(Debug, Default)]
+struct Trials {
+    next: Option<Instant>,
+    /// Last time that a silent call proved to be lost.
+    lost: Option<Instant>,
+    slow_until: Option<Instant>,
+}
+
+/// Time for which the finding of a check is current, however many calls are silent.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time without hedges after a server has proved to be merely slow.
+pub(crate) const RESPITE: Duration = Duration::from_secs(20);
+
+/// Number of hedges after which a call waits for [`RESPITE`] before each further one.
+const QUICK_HEDGES: u32 = 2;
 
 /// Time without failures after which the next one counts as the first.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -33,15 +83,8 @@ pub(crate) struct Health {
     random: Random,
     /// Next endpoint in round-robin order.
     next: usize,
-}
-
-/// Effect of a failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Failed {
-    /// True if the endpoint was usable before.
-    pub(crate) went_down: bool,
-    /// True if a prober must be started; an endpoint has at most one.
-    pub(crate) needs_prober: bool,
+    /// Leases have their own, so that a slow list doesn't cost a lock.
+    trials: [Trials; 2],
 }
 
 impl Health {
@@ -49,16 +92,15 @@ impl Health {
     pub(crate) fn new(endpoints: usize, backoff: Backoff, mut random: Random) -> Health {
         // Clients that start together choose different endpoints.
         let next = if endpoints == 0 { 0 } else { (random.next() % endpoints as u64) as usize };
-        let mut health = Health { members: BTreeMap::new(), backoff, random, next };
+        let mut health = Health { members: BTreeMap::new(), backoff, random, next, trials: Default::default() };
         (0..endpoints).for_each(|index| health.add(index));
         health
     }
 
     pub(crate) fn add(&mut self, index: usize) {
         let member = EndpointHealth {
-            failing_since: None,
+            state: State::Usable(None),
             pauses: self.backoff.start(),
-            has_prober: false,
             healthy_since: None,
             last_problem: None,
         };
@@ -85,32 +127,93 @@ impl Health {
         self.members.iter().filter(|(_, member)| member.is_usable()).map(|(index, _)| *index)
     }
 
-    /// Records a failed call.
-    pub(crate) fn failed(&mut self, index: usize, problem: EndpointProblem, now: Instant) -> Failed {
-        let Some(member) = self.members.get_mut(&index) else {
-            return Failed { went_down: false, needs_prober: false };
-        };
-        let first = member.is_usable();
-        if first && member.healthy_since.take().is_some_and(|since| now.duration_since(since) >= HEALTHY_AFTER) {
+    /// Records a failed call or check. Returns true if the endpoint was in use, and needs a new check.
+    pub(crate) fn failed(&mut self, index: usize, problem: EndpointProblem, now: Instant) -> bool {
+        let Some(member) = self.members.get_mut(&index) else { return false };
+        member.last_problem = Some((problem, now));
+        if !member.is_usable() {
+            return false;
+        }
+        if member.healthy_since.take().is_some_and(|since| now >= since + HEALTHY_AFTER) {
             member.pauses.reset();
         }
-        member.last_problem = Some((problem, now));
-        member.failing_since.get_or_insert(now);
-        Failed { went_down: first, needs_prober: !std::mem::replace(&mut member.has_prober, true) }
+        member.state = State::Failed { since: now };
+        true
     }
 
-    /// Ends a prober if it has nothing left to do; returns whether it ended.
-    pub(crate) fn ends_probing(&mut self, index: usize) -> bool {
-        let Some(member) = self.members.get_mut(&index) else { return true };
-        member.has_prober = !member.is_usable();
-        !member.has_prober
-    }
-
-    /// Records an answered call. Returns true if the endpoint was unhealthy before.
+    /// Records an answered call or a passed check. Returns true if the endpoint had failed before.
     pub(crate) fn succeeded(&mut self, index: usize, now: Instant) -> bool {
         let Some(member) = self.members.get_mut(&index) else { return false };
         member.healthy_since.get_or_insert(now);
-        member.failing_since.take().is_some()
+        let had_failed = !member.is_usable();
+        if had_failed {
+            member.state = State::Usable(None);
+        }
+        had_failed
+    }
+
+    /// Suspects the endpoints of which nothing current is known. Returns them, since each needs a check.
+    pub(super) fn suspect(&mut self, now: Instant) -> Vec<usize> {
+        let mut suspects = Vec::new();
+        for (&index, member) in &mut self.members {
+            if let State::Usable(check) = &member.state
+                && check.as_ref().is_none_or(|(at, _)| *at + CHECK_INTERVAL <= now)
+            {
+                member.state = State::Suspect;
+                suspects.push(index);
+            }
+        }
+        suspects
+    }
+
+    /// Records the end of a check.
+    pub(super) fn checked(&mut self, index: usize, finding: Reason, now: Instant) {
+        if let Some(member) = self.members.get_mut(&index).filter(|member| member.is_usable()) {
+            member.state = State::Usable(Some((now, finding)));
+        }
+    }
+
+    /// Returns the delay before the next check of an endpoint, or `None` if it needs none.
+    pub(super) fn next_check(&mut self, index: usize) -> Option<Duration> {
+        let member = self.members.get_mut(&index)?;
+        match member.state {
+            State::Usable(_) => None,
+            State::Suspect => Some(Duration::ZERO),
+            State::Failed { .. } => Some(member.pauses.after_failure(&mut self.random)),
+        }
+    }
+
+    /// Returns whether a silent call may hedge now.
+    pub(crate) fn admits_hedge(&mut self, silence: &Silence, now: Instant) -> bool {
+        let Silence { purpose, since, patience, hedges, has_failed } = *silence;
+        let trials = self.trials(purpose);
+        let seems_slow = trials.slow_until > Some(now) || (hedges >= QUICK_HEDGES && now < since + RESPITE);
+        // Leases can't afford the respite.
+        if now < since + patience || (seems_slow && !has_failed && purpose != Purpose::Lease) {
+            return false;
+        }
+        if trials.lost > Some(since) {
+            return true;
+        }
+        let is_due = trials.next <= Some(now);
+        if is_due {
+            trials.next = Some(now + patience);
+        }
+        is_due
+    }
+
+    /// Records that a hedge was answered promptly, and before the attempt that it repeated.
+    pub(crate) fn was_lost(&mut self, purpose: Purpose, now: Instant) {
+        *self.trials(purpose) = Trials { lost: Some(now), ..Trials::default() };
+    }
+
+    /// Records that a silent attempt was answered after all.
+    pub(crate) fn was_slow(&mut self, purpose: Purpose, now: Instant) {
+        self.trials(purpose).slow_until = Some(now + RESPITE);
+    }
+
+    fn trials(&mut self, purpose: Purpose) -> &mut Trials {
+        &mut self.trials[usize::from(purpose == Purpose::Lease)]
     }
 
     /// Returns true or false, at random.
@@ -118,29 +221,30 @@ impl Health {
         self.random.next().is_multiple_of(2)
     }
 
-    /// Returns the delay before the next probe.
-    pub(crate) fn pause(&mut self, index: usize) -> Duration {
-        match self.members.get_mut(&index) {
-            Some(member) => member.pauses.after_failure(&mut self.random),
-            None => Duration::ZERO,
+    /// Returns the failure of an endpoint and when it began.
+    pub(crate) fn problem(&self, index: usize) -> Option<(&EndpointProblem, Instant)> {
+        let State::Failed { since } = self.members.get(&index)?.state else { return None };
+        Some((&self.last_problem(index)?.0, since))
+    }
+
+    /// Returns what is known about an endpoint, for the error of a call that was sent at this time. If it was never
+    /// sent, only a failure is of interest.
+    pub(super) fn finding(&self, index: usize, sent: Option<Instant>) -> Option<Reason> {
+        match &self.members.get(&index)?.state {
+            State::Usable(Some((at, finding))) if sent? <= *at + CHECK_INTERVAL => Some(finding.clone()),
+            State::Suspect => sent.map(|_| "no answer".into()),
+            _ => Some(self.problem(index)?.0.reason().clone()),
         }
     }
 
-    /// Returns the failure of an endpoint and when it began.
-    pub(crate) fn problem(&self, index: usize) -> Option<(&EndpointProblem, Instant)> {
-        let member = self.members.get(&index)?;
-        Some((&member.last_problem.as_ref()?.0, member.failing_since?))
-    }
-
-    /// Returns the failures of all endpoints.
-    pub(crate) fn problems(&self) -> impl Iterator<Item = &EndpointProblem> {
-        self.members.keys().filter_map(|&index| Some(self.problem(index)?.0))
-    }
-
-    /// Returns whether every endpoint fails because of TLS.
-    pub(crate) fn is_untrusted(&self) -> bool {
-        let untrusted = |&index| matches!(self.problem(index), Some((EndpointProblem::Untrusted(_), _)));
-        !self.members.is_empty() && self.members.keys().all(untrusted)
+    /// Returns the kind of error if every endpoint fails in the same way, and only an operator can change that.
+    pub(super) fn distrust(&self) -> Option<ErrorKind> {
+        let kind = |&index| match self.problem(index)?.0 {
+            EndpointProblem::Untrusted(_) => Some(ErrorKind::Tls),
+            EndpointProblem::Replaced(_) => Some(ErrorKind::OtherCluster),
+            _ => None,
+        };
+        self.members.keys().map(kind).reduce(|all, next| all.filter(|_| all == next))?
     }
 
     /// Returns the last failure and its time.
@@ -151,7 +255,7 @@ impl Health {
 
 impl EndpointHealth {
     fn is_usable(&self) -> bool {
-        self.failing_since.is_none()
+        !matches!(self.state, State::Failed { .. })
     }
 }
 
@@ -183,17 +287,28 @@ mod tests {
         seen.truncate(3);
         seen.sort();
         assert_eq!(seen, [0, 1, 2]);
-        assert_eq!(health.failed(1, down(), now), Failed { went_down: true, needs_prober: true });
-        let again = Failed { went_down: false, needs_prober: false };
-        assert_eq!(health.failed(1, down(), now), again, "one prober is enough");
+        assert!(health.failed(1, down(), now));
+        assert!(!health.failed(1, down(), now), "one check is enough");
         assert!((0..10).all(|_| health.pick(None) != Some(1)));
-        assert!(!health.ends_probing(1));
+        assert!(health.next_check(1).is_some());
         assert!(health.succeeded(1, now) && !health.succeeded(1, now));
-        let failed = health.failed(1, down(), now);
-        assert!(failed.went_down && !failed.needs_prober, "the previous prober is still running");
-        health.succeeded(1, now);
-        assert!(health.ends_probing(1));
+        assert_eq!(health.next_check(1), None);
         assert!((0..3).any(|_| health.pick(None) == Some(1)));
+    }
+
+    #[test]
+    fn suspects_stay_in_use_and_are_checked_once_per_interval() {
+        let mut health = health(2);
+        let now = Instant::now();
+        health.failed(0, down(), now);
+        assert_eq!(health.suspect(now), [1]);
+        assert!(health.suspect(now).is_empty());
+        assert_eq!(health.pick(None), Some(1));
+        health.checked(1, "fine".into(), now);
+        assert!(health.suspect(now).is_empty());
+        assert_eq!(health.finding(1, Some(now)), Some("fine".into()));
+        assert_eq!(health.finding(1, Some(now + 2 * CHECK_INTERVAL)), None);
+        assert_eq!(health.suspect(now + CHECK_INTERVAL), [1]);
     }
 
     #[test]
@@ -215,7 +330,7 @@ mod tests {
         let mut seen: Vec<_> = (0..2).filter_map(|_| health.pick(None)).collect();
         seen.sort();
         assert_eq!(seen, [1, 2]);
-        assert!(health.ends_probing(0));
+        assert_eq!(health.next_check(0), None);
         health.failed(2, down(), Instant::now());
         health.succeeded(2, Instant::now());
         assert_eq!(health.usable().collect::<Vec<_>>(), [1, 2]);
@@ -228,19 +343,19 @@ mod tests {
         let mut now = Instant::now();
         for _ in 0..12 {
             health.failed(0, down(), now);
-            health.pause(0);
+            health.next_check(0).unwrap();
             health.succeeded(0, now);
             now += Duration::from_millis(100);
         }
         // The delays continue at their previous level after an immediate further failure, and don't start again at
         // zero.
         health.failed(0, down(), now);
-        let longest = (0..20).map(|_| health.pause(0)).max().unwrap();
+        let longest = (0..20).map(|_| health.next_check(0).unwrap()).max().unwrap();
         assert!(longest > Duration::from_millis(500), "{longest:?}");
         health.succeeded(0, now);
         now += HEALTHY_AFTER;
         health.failed(0, down(), now);
-        assert_eq!(health.pause(0), Duration::ZERO);
+        assert_eq!(health.next_check(0).unwrap(), Duration::ZERO);
         assert_eq!(health.problem(0), Some((&down(), now)));
     }
 }

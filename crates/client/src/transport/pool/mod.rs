@@ -1,22 +1,21 @@
 //! Chooses an endpoint, and holds the connections to all of them.
 //!
 //! Health belongs to a connection and the member behind it, since one endpoint may lead to many members. A connection
-//! that fails is discarded, and only the prober contacts its endpoint until a new one has reached a healthy member.
+//! that fails is discarded, and only a check contacts its endpoint until a new one has reached a healthy member.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `health` | the health of each endpoint, and the choice between them; free of I/O |
 //! | `endpoints` | the endpoints and their connections |
 //! | `identity` | the cluster to which the client belongs; free of I/O |
-//! | `probe` | asks a member who it is, and whether it can serve |
-//! | `survey` | asks the endpoints why a call gets no answer |
+//! | `check` | asks a member who it is, and whether it can serve |
 
+mod check;
 mod endpoints;
 mod health;
 mod identity;
-mod probe;
-mod survey;
 
+use std::error::Error as _;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,22 +24,24 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use stentor_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use crate::endpoint::InvalidEndpoint;
 use crate::fault::{EndpointProblem, Fault, Reaction};
+use crate::reason::Reason;
 use crate::transport::connection::Dialed;
 use crate::transport::pool::endpoints::{Endpoints, PooledEndpoint};
-use crate::transport::pool::health::{Failed, Health};
-use crate::transport::pool::identity::{Identity, Origin};
-use crate::transport::pool::survey::{Survey, summary};
+use crate::transport::pool::health::Health;
+use crate::transport::pool::identity::Identity;
 use crate::transport::race::{HEAD_START, first_of, staggered};
 use crate::transport::runtime::Owner;
 use crate::transport::token::Token;
 use crate::transport::{ClientEvent, Connection, DialOptions, Observer, Purpose, Random, spans};
 use crate::{Backoff, Endpoint, Error, ErrorKind};
+
+pub(crate) use health::{RESPITE, Silence};
+pub(crate) use identity::Successors;
 
 /// The endpoints of a client and its connections to them. Clones share them.
 #[derive(Clone)]
@@ -54,6 +55,7 @@ pub(crate) struct PoolOptions {
     pub(crate) backoff: Backoff,
     /// Time without any data after which a call counts as silent.
     pub(crate) try_timeout: Duration,
+    pub(crate) successors: Successors,
     pub(crate) observer: Observer,
     pub(crate) owner: Owner,
 }
@@ -67,12 +69,9 @@ struct PoolState {
     health: Mutex<Health>,
     /// Notified when an endpoint recovers or the endpoints change.
     recoveries: watch::Sender<()>,
-    /// Notified when a failure shows that every endpoint fails because of TLS.
+    /// Notified when a failure shows that every endpoint fails because of TLS or its cluster.
     distrust: watch::Sender<()>,
-    /// Tasks that probe failed endpoints, at most one for each, and those of a survey. They end with the pool.
-    probers: Mutex<JoinSet<()>>,
-    survey: Mutex<Survey>,
-    /// The newest token. Probers use it, but don't replace it.
+    /// The newest token. Checks use it, but don't replace it.
     token: Arc<Mutex<Option<Token>>>,
 }
 
@@ -106,8 +105,6 @@ impl Pool {
             health: Mutex::new(health),
             recoveries: watch::Sender::default(),
             distrust: watch::Sender::default(),
-            probers: Mutex::default(),
-            survey: Mutex::default(),
             token,
         }))
     }
@@ -124,11 +121,6 @@ impl Pool {
 
     pub(crate) fn try_timeout(&self) -> Duration {
         self.0.options.try_timeout
-    }
-
-    /// Returns how long to wait for a member that may be merely busy, after `patience` was not enough.
-    pub(crate) fn more_patience(&self, patience: Duration) -> Duration {
-        (patience * 2).min(self.try_timeout() * 4)
     }
 
     pub(crate) fn owner(&self) -> &Owner {
@@ -178,10 +170,24 @@ impl Pool {
         self.0.recoveries.subscribe()
     }
 
-    /// Returns a receiver that is notified when a further failure shows that every endpoint fails because of TLS. Only an
-    /// operator can change that, so callers should not wait for it.
+    /// Returns a receiver that is notified when a further failure shows that every endpoint fails because of TLS or its cluster.
+    /// Only an operator can change that, so callers should not wait for it.
     pub(crate) fn distrust(&self) -> watch::Receiver<()> {
         self.0.distrust.subscribe()
+    }
+
+    /// Waits for a future, unless every endpoint turns out to lead to a cluster that the client doesn't accept.
+    pub(crate) async fn unless_replaced<T>(&self, future: impl Future<Output = T>) -> Result<T, Fault> {
+        let replaced = async {
+            let mut distrust = self.distrust();
+            while distrust.changed().await.is_ok() && self.health().distrust() != Some(ErrorKind::OtherCluster) {}
+            self.findings(None)
+        };
+        tokio::select! {
+            biased;
+            output = future => Ok(output),
+            Some(findings) = replaced => Err(Fault::Replaced(findings)),
+        }
     }
 
     /// Returns a connection to a usable endpoint. If one is slow, others are tried in parallel. Waits while all
@@ -223,6 +229,7 @@ impl Pool {
     }
 
     /// Returns a pool with the same options and token for a single endpoint.
+    #[cfg(feature = "admin")]
     pub(crate) fn for_endpoint(&self, endpoint: Endpoint, backoff: Backoff, random: Random) -> Pool {
         let options = PoolOptions { endpoints: vec![endpoint], backoff, ..self.0.options.clone() };
         Pool::with_token(options, random, self.0.token.clone())
@@ -230,7 +237,13 @@ impl Pool {
 
     /// Records that a call on the connection was answered.
     pub(crate) fn succeeded(&self, connection: &Connection) {
-        self.0.recovered(connection.index);
+        let came_back = self.health().succeeded(connection.index, Instant::now());
+        if came_back {
+            let endpoint = connection.endpoint.clone();
+            tracing::info!(%endpoint, "endpoint recovered");
+            self.0.options.observer.emit(|| ClientEvent::EndpointUp { endpoint });
+            self.0.recoveries.send_replace(());
+        }
     }
 
     /// Records the failure of a call. A passed deadline says nothing about the member, since it may have been short.
@@ -278,52 +291,48 @@ impl Pool {
         if *connection.member.get_or_init(|| member_id) != member_id {
             self.0.is_behind_proxy.store(true, Ordering::Relaxed);
         }
-        let origin = self.0.identity.lock().answered(cluster, Instant::now());
-        match origin {
-            Origin::Own => {}
-            Origin::Foreign { own } => {
-                // An idle client would otherwise never hear that its cluster is still there.
-                self.survey(None);
-                return Err(Fault::OtherCluster { endpoint: endpoint.to_string(), cluster, own });
-            }
-            Origin::Successor { old } => {
-                tracing::warn!(%endpoint, "cluster {old:x} no longer answers: using cluster {cluster:x} instead");
-                self.0.members.lock().known.values().for_each(|endpoint| endpoint.leave(None));
-            }
-        }
-        Ok(())
+        let Err(own) = self.identity().answered(connection.index, cluster, Instant::now()) else { return Ok(()) };
+        // An idle client would otherwise never hear that its cluster is still there.
+        self.suspect(None);
+        Err(Fault::OtherCluster { endpoint: endpoint.to_string(), cluster, own })
+    }
+
+    fn identity(&self) -> MutexGuard<'_, Identity> {
+        self.0.identity.lock()
     }
 
     /// Returns the reason why no endpoint is usable, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        let endpoints = self.endpoints();
-        let health = self.health();
-        let distrust = health.problems().all(|problem| matches!(problem, EndpointProblem::Untrusted(_)));
-        let kind = if distrust { ErrorKind::Tls } else { ErrorKind::Unavailable };
-        let problem = |(index, endpoint)| Some((endpoint, health.problem(index)?.0.reason().clone()));
-        Some(Error::with(kind, summary(endpoints.into_iter().filter_map(problem))?))
+        let kind = self.health().distrust().unwrap_or(ErrorKind::Unavailable);
+        Some(Error::with(kind, self.findings(None)?))
+    }
+
+    /// Joins the [findings](Health::finding) of all endpoints.
+    pub(crate) fn findings(&self, sent: Option<Instant>) -> Option<Reason> {
+        let finding = |(index, endpoint): (usize, Endpoint)| {
+            let finding = self.health().finding(index, sent)?;
+            Some(if finding.as_str().contains(endpoint.as_str()) { finding } else { finding.context(endpoint) })
+        };
+        let mut findings: Vec<_> = self.endpoints().into_iter().filter_map(finding).collect();
+        // Reports append the source to the message, so the finding that it belongs to comes last.
+        findings.sort_by_key(|finding| finding.source().is_some());
+        let text = findings.iter().map(Reason::as_str).collect::<Vec<_>>().join("; ");
+        Some(findings.pop()?.worded(text))
     }
 
     /// Marks an endpoint as unhealthy.
     fn problem(&self, index: usize, problem: EndpointProblem) {
         let reason = problem.text().to_owned();
-        let failed = self.0.failed(index, problem);
-        if failed.went_down
-            && let Some(member) = self.0.member(index)
-        {
+        let went_down = self.health().failed(index, problem, Instant::now());
+        if self.health().distrust().is_some() {
+            self.0.distrust.send_replace(());
+        }
+        if went_down && let Some(member) = self.0.member(index) {
             let endpoint = member.endpoint.clone();
             tracing::warn!(%endpoint, reason, "endpoint failed");
             self.0.options.observer.emit(|| ClientEvent::EndpointDown { endpoint, reason });
+            self.start_check(index, None);
         }
-        if failed.needs_prober {
-            self.spawn(probe::until_healthy(Arc::downgrade(&self.0), index));
-        }
-    }
-
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.0.probers.lock();
-        while tasks.try_join_next().is_some() {}
-        tasks.spawn_on(task, &self.0.options.owner.handle);
     }
 }
 
@@ -395,25 +404,6 @@ impl PoolState {
             greeted.await.inspect_err(|fault| pool.problem(index, EndpointProblem::of_opening(fault)))
         };
         dialling.instrument(span)
-    }
-
-    fn failed(&self, index: usize, problem: EndpointProblem) -> Failed {
-        let mut health = self.health.lock();
-        let failed = health.failed(index, problem, Instant::now());
-        if health.is_untrusted() {
-            self.distrust.send_replace(());
-        }
-        failed
-    }
-
-    fn recovered(&self, index: usize) {
-        let came_back = self.health.lock().succeeded(index, Instant::now());
-        if came_back && let Some(member) = self.member(index) {
-            let endpoint = member.endpoint.clone();
-            tracing::info!(%endpoint, "endpoint recovered");
-            self.options.observer.emit(|| ClientEvent::EndpointUp { endpoint });
-            self.recoveries.send_replace(());
-        }
     }
 
     /// Adds the program's endpoints to those reported by the cluster if all of the latter have failed for long: the

@@ -268,7 +268,10 @@ impl Permissions {
                     // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
                     Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
                         if refused_at.replace(asked_at).is_none() {
-                            info!(%error, "can't notice changed permissions: as in etcd, they don't affect running watches");
+                            info!(
+                                error = format_args!("{error:#}"),
+                                "can't notice changed permissions: as in etcd, they don't affect running watches"
+                            );
                         }
                     }
                     Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {

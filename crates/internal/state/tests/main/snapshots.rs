@@ -90,3 +90,21 @@ fn stored_formats_do_not_change_by_accident() {
     };
     assert_eq!([sha256(&snapshot(&store)), sha256(&checkpoint)], ["e481c2271b88f329", "3db4d5d27e479403"]);
 }
+
+#[test]
+fn each_backup_adds_its_cluster_to_the_ancestors() {
+    let restored = |snapshot: Vec<u8>| {
+        let engine = engine();
+        restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
+        Store::open(engine, Options::default()).unwrap()
+    };
+    let mut store = filled();
+    for cluster_id in 2..=20 {
+        store = restored(snapshot(&store));
+        store.set_identity(&Identity { cluster_id, ..Identity::default() }).unwrap();
+    }
+    assert_eq!(store.view().ancestors(), Vec::from_iter(4..20));
+    let mut for_member = store.member_snapshot("0.1.0").unwrap().1;
+    let member = restored(std::iter::from_fn(|| for_member.next_chunk(1 << 20).unwrap()).flatten().collect());
+    assert_eq!(member.view().ancestors(), store.view().ancestors());
+}

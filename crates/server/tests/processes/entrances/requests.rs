@@ -110,7 +110,7 @@ pub(super) fn expensive(method: &Method) -> Vec<Expensive> {
         | ("Maintenance", "Alarm" | "Status" | "MoveLeader" | "Downgrade")
         | ("Lock", "Unlock")
         | ("Election", "Proclaim" | "Resign")
-        | ("Introspection", "Watchers" | "Replication" | "Diagnostics" | "Leases")
+        | ("Introspection", "Watchers" | "Replication" | "Diagnostics" | "Leases" | "Descent")
         | ("History", "Resolve") => return vec![Expensive { json: plain(method.path), cost: Cost::Other }],
         _ => panic!("add the most expensive request of {} here", method.path),
     };

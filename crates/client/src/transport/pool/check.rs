@@ -1,0 +1,248 @@
+//! Asks a member who it is, and whether it can serve: on each new connection, and while its endpoint is suspect or has
+//! failed.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::{
+    AuthenticateRequest, MemberListRequest, ResponseHeader, StatusRequest, StatusResponse,
+};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::endpoint::Endpoint;
+use crate::fault::{EndpointProblem, Fault, Reaction};
+use crate::reason::Reason;
+use crate::transport::connection::{Connection, Purpose};
+use crate::transport::pool::{Pool, PoolState, Successors, USUAL_MEMBERS};
+use crate::transport::race::staggered;
+
+/// Maximum time for which a new connection to a familiar endpoint waits to learn its cluster. A slow member must not
+/// cost a call its timeout.
+const GREETING_TIME: Duration = Duration::from_secs(1);
+
+/// Time after which a member that answers nothing counts as gone, at the first check.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Checks that reach only members without a leader take a new connection this many times in a row, and then only
+/// once in as many. The whole cluster may lack a leader, and handshakes of all clients would delay the election.
+const REDIALS: u64 = 6;
+
+impl Pool {
+    /// Checks the endpoints that are in use, in the background.
+    ///
+    /// The endpoint of a `silent` connection is asked over that, since its other ones may lead to other members.
+    pub(crate) fn suspect(&self, silent: Option<&Connection>) {
+        let suspects = self.health().suspect(Instant::now());
+        for index in suspects {
+            self.start_check(index, silent.filter(|it| it.index == index && !it.has_failed()).cloned());
+        }
+    }
+
+    /// Replaces the task that checks an endpoint. The old one may be waiting for a member that hangs.
+    pub(super) fn start_check(&self, index: usize, silent: Option<Connection>) {
+        let Some(endpoint) = self.0.member(index) else { return };
+        // Locked before the task runs, or it could start its own successor, which this would then cancel.
+        let mut check = endpoint.check.lock();
+        let task = self.owner().handle.spawn(run(Arc::downgrade(&self.0), index, silent));
+        *check = Some(AbortOnDropHandle::new(task));
+    }
+
+    /// Returns how long to wait for a member that may be merely busy, after `patience` was not enough.
+    pub(crate) fn more_patience(&self, patience: Duration) -> Duration {
+        (patience * 2).min(self.most_patience())
+    }
+
+    fn most_patience(&self) -> Duration {
+        self.try_timeout().max(PATIENCE) * 4
+    }
+
+    /// Refuses a new connection that leads to another cluster, before any write is sent there.
+    pub(super) async fn greet(&self, connection: Connection) -> Result<Connection, Fault> {
+        // The first answer will define the cluster.
+        if self.len() == 1 && self.identity().cluster() == 0 && connection.number == 0 {
+            return Ok(connection);
+        }
+        let is_familiar = self.identity().is_familiar(connection.index);
+        match self.inquire(&connection, if is_familiar { GREETING_TIME } else { self.most_patience() }).await {
+            Ok((header, _)) => self.recognize(&connection, header).await?,
+            Err(fault @ Fault::DeadlineExceeded) if !is_familiar => return Err(fault),
+            Err(_) => return Ok(connection),
+        }
+        // If each recovery took the same number of requests, a round-robin proxy could send the retry to the same
+        // unhealthy member for ever.
+        if self.is_behind_proxy() && self.health().toss() {
+            self.inquire(&connection, GREETING_TIME).await.ok();
+        }
+        Ok(connection)
+    }
+
+    /// Like [`identify`](Self::identify), but moves to another cluster if that is the successor of the client's.
+    async fn recognize(&self, connection: &Connection, header: Option<ResponseHeader>) -> Result<(), Fault> {
+        let identified = self.identify(connection, header);
+        let Err(other @ Fault::OtherCluster { cluster, own, .. }) = &identified else { return identified };
+        let Some(question) = self.identity().succession(*cluster, Instant::now()) else { return identified };
+        let refuse = |why| {
+            let remedy = "To use it all the same, restart the program, or see `ClientBuilder::accept_replaced_cluster`";
+            Err(Fault::Replaced(format!("{other}. {why}. {remedy}").into()))
+        };
+        if self.identity().is_stray(connection.index) {
+            return refuse("The two have run side by side");
+        }
+        if self.0.options.successors == Successors::Restored {
+            match timeout(self.most_patience(), connection.send(None, question)).await {
+                Ok(Ok(answer)) if answer.descends => {}
+                Ok(Ok(_)) => return refuse("It has no record of being restored from that cluster"),
+                Ok(Err(fault)) if fault.reaction() == Reaction::Fail => {
+                    return refuse("It doesn't tell whether it was restored from that cluster, as only Stentor does");
+                }
+                _ => return identified,
+            }
+        }
+        if self.identity().adopt(*cluster, Instant::now()) {
+            tracing::warn!("cluster {own:x} no longer answers: using cluster {cluster:x} instead");
+            self.0.members.lock().known.values().for_each(|endpoint| endpoint.leave(None));
+        }
+        self.identify(connection, header)
+    }
+
+    /// Requests a member's status; `None` if it answers but requires another token or the root role.
+    pub(super) async fn status(
+        &self,
+        connection: &Connection,
+        patience: Duration,
+    ) -> Result<Option<StatusResponse>, EndpointProblem> {
+        let endpoint = &connection.endpoint;
+        let fault = match self.inquire(connection, patience).await {
+            Ok((header, status)) => {
+                self.recognize(connection, header).await.map_err(|fault| EndpointProblem::of_opening(&fault))?;
+                return Ok(status);
+            }
+            Err(Fault::DeadlineExceeded) => {
+                return Err(EndpointProblem::Unreachable(format!("{endpoint} does not answer").into()));
+            }
+            Err(fault) => fault,
+        };
+        match fault.reaction() {
+            Reaction::RetryElsewhere(Some(problem)) => Err(problem),
+            _ if fault.is_of_another_service() => {
+                Err(EndpointProblem::Unfit(format!("{endpoint} does not serve clients of etcd: {fault}").into()))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the header that names the member and its cluster, and the status if this user may see it.
+    async fn inquire(
+        &self,
+        connection: &Connection,
+        patience: Duration,
+    ) -> Result<(Option<ResponseHeader>, Option<StatusResponse>), Fault> {
+        let inquiry = || async {
+            let token = self.token();
+            let status = connection.send(token.as_ref(), StatusRequest {}).await;
+            let header = match (status, self.login(connection.index)) {
+                // Some releases of etcd tell their status only to the root role.
+                (Err(Fault::Etcd(EtcdError::PermissionDenied)), _) => {
+                    connection.send(token.as_ref(), MemberListRequest::default()).await?.header
+                }
+                // The token has expired, or this is another cluster.
+                (Err(Fault::Etcd(EtcdError::InvalidAuthToken)), Some(login)) => {
+                    connection.send(None, login).await?.header
+                }
+                (status, _) => return status.map(|status| (status.header, Some(status))),
+            };
+            Ok((header, None))
+        };
+        // A proxy may pass one request to a member that hangs, and the next to a healthy one.
+        let times = if self.is_behind_proxy() { USUAL_MEMBERS } else { 1 };
+        timeout(patience, staggered(times, patience / 4, inquiry)).await.unwrap_or(Err(Fault::DeadlineExceeded))
+    }
+
+    /// Returns the request that identifies a member which refuses the token. It is expensive for the member, so it is
+    /// only used to tell several endpoints apart, or after another cluster has answered.
+    fn login(&self, index: usize) -> Option<AuthenticateRequest> {
+        self.token()?.login.as_deref().filter(|_| self.len() > 1 || !self.identity().is_familiar(index)).cloned()
+    }
+
+    /// Checks whether a connection leads to a member that can serve, and returns the finding. `number` counts the checks
+    /// in a row.
+    async fn check(&self, connection: &Connection, number: u64, patience: &mut Duration) -> Reason {
+        let asked = Instant::now();
+        let status = self.status(connection, *patience).await;
+        if asked.elapsed() >= *patience {
+            *patience = self.more_patience(*patience);
+        }
+        let problem = match status.and_then(|status| fitness(status, &connection.endpoint)) {
+            Ok(finding) => {
+                self.identity().served(connection.index);
+                self.succeeded(connection);
+                return finding.into();
+            }
+            Err(problem) => problem,
+        };
+        let finding = problem.reason().clone();
+        match problem {
+            // The status may be waiting behind other answers.
+            EndpointProblem::Unreachable(_) if connection.state.progress.last() > Some(asked) => {}
+            EndpointProblem::Unfit(_) if number > REDIALS && !number.is_multiple_of(REDIALS) => {
+                self.problem(connection.index, problem);
+            }
+            _ => self.failed(connection, problem),
+        }
+        finding
+    }
+}
+
+/// Describes a member by its status, or returns why it can't serve.
+fn fitness(status: Option<StatusResponse>, endpoint: &Endpoint) -> Result<String, EndpointProblem> {
+    let unfit = |why| Err(EndpointProblem::Unfit(format!("{endpoint} {why}").into()));
+    match status {
+        None => Ok(format!("{endpoint} answers")),
+        Some(status) if status.is_learner => unfit("is a learner"),
+        // Servers without members, such as kine, have no leader either.
+        Some(StatusResponse { leader: 0, header: Some(header), .. }) if header.member_id != 0 => {
+            unfit("answers, but has no leader")
+        }
+        Some(status) if status.errors.is_empty() => Ok(format!("{endpoint} answers and has a leader")),
+        Some(status) => Ok(format!("{endpoint} answers, but reports: {}", status.errors.join(", "))),
+    }
+}
+
+/// Checks an endpoint for as long as its health asks for that. The pool owns this task, so the task holds on to the pool
+/// only during steps with a time limit.
+async fn run(pool: Weak<PoolState>, index: usize, mut silent: Option<Connection>) {
+    let mut patience = PATIENCE;
+    for number in 1.. {
+        let Some(pause) = pool.upgrade().and_then(|pool| pool.health.lock().next_check(index)) else { return };
+        sleep(pause).await;
+        let Some(pool) = pool.upgrade().map(Pool) else { return };
+        pool.0.add_original_endpoints();
+        let connection = match silent.take() {
+            Some(connection) => Ok(Ok(connection)),
+            None => timeout(patience, pool.0.open(index, Purpose::Call)).await,
+        };
+        let finding = match connection {
+            Ok(Ok(connection)) => pool.check(&connection, number, &mut patience).await,
+            // The attempt to connect records its failure itself, and goes on after the timeout.
+            Ok(Err(fault)) => fault.reason(),
+            Err(_) => continue,
+        };
+        pool.health().checked(index, finding, Instant::now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_members_need_a_leader() {
+        for member_id in [0, 1] {
+            let header = Some(ResponseHeader { member_id, ..Default::default() });
+            let status = StatusResponse { header, ..Default::default() };
+            assert_eq!(fitness(Some(status), &Endpoint::parse("a:1").unwrap()).is_ok(), member_id == 0);
+        }
+    }
+}
