@@ -202,7 +202,9 @@ impl<V> Stream for Follow<V> {
                 Some(Report::Failed(error)) => match self.patience {
                     _ if error.is_retryable() => {}
                     Patience::Running if error.is_recoverable() => {}
-                    Patience::Unlimited => tracing::warn!(%error, "can't follow a range, and tries again"),
+                    Patience::Unlimited => {
+                        tracing::warn!(error = format_args!("{error:#}"), "can't follow a range, and tries again")
+                    }
                     Patience::Starting | Patience::Running => return Poll::Ready(Some(Err(error))),
                 },
             }

@@ -93,7 +93,8 @@ impl Task {
             return;
         };
         let gap = Gap { after: self.known.position.revision(), until: point.revision, cause };
-        tracing::warn!(range = ?self.client.namespace.range(&self.range).ok(), "{gap}");
+        let namespace = self.client.namespace.text(b"");
+        tracing::warn!(namespace, range = ?self.range, "{gap}");
         self.known.queue(Update::Gap(gap));
     }
 

@@ -1,11 +1,13 @@
 //! Reads compacted changes from a Stentor that runs with `--history-retention`.
 
+use std::sync::Arc;
+
 use stentor_proto::historypb::{ChangesRequest, ChangesResponse, Position};
 use stentor_proto::mvccpb::{Event, event::EventType};
 
 use crate::follow::task::Task;
 use crate::keyspace::revision;
-use crate::transport::{Purpose, Retry};
+use crate::transport::{Plan, Purpose, Retry, grpc};
 use crate::{Error, ErrorKind, Result, WatchEvent};
 
 impl Task {
@@ -15,8 +17,12 @@ impl Task {
         let start = Some(Position { revision: self.known.position.revision().next().get(), sub: 0 });
         let mut request = ChangesRequest { key, range_end, start, prev_kv: self.prev_kv, ..ChangesRequest::default() };
         let mut events: Vec<WatchEvent> = Vec::new();
+        let mut members: Vec<_> = self.client.core.pool.health().usable().collect();
+        // A fleet shouldn't ask the same one first.
+        let mut random = self.client.core.fork_random();
+        members.sort_by_cached_key(|_| random.next());
         loop {
-            let page = self.retained_page(&request).await?;
+            let page = self.retained_page(&request, &mut members).await?;
             self.known.position.point.cluster.check(page.header.unwrap_or_default().cluster_id)?;
             let next = page.next.ok_or_else(|| Error::unexpected("a page without a position"))?;
             for change in page.changes {
@@ -43,14 +49,18 @@ impl Task {
         }
     }
 
-    /// Each member retains its own history, and a new one has none. Calls take turns, so asking again reaches another.
-    async fn retained_page(&self, request: &ChangesRequest) -> Result<ChangesResponse> {
-        let mut members = self.client.endpoints().len();
+    /// Asks the last of the `members`, and drops those that lack the history: each retains its own, and a new one has none.
+    async fn retained_page(&self, request: &ChangesRequest, members: &mut Vec<usize>) -> Result<ChangesResponse> {
+        let core = &self.client.core;
+        let _turn = core.turn(Purpose::Bulk, core.call_timeout).await?;
+        let send = |channel, head| grpc::unary(channel, head, Arc::new(request.clone()));
+        let mut plan = Plan::new::<ChangesRequest>(Purpose::Bulk, Retry::Always, core.timeouts().for_page());
         loop {
-            match self.client.core.call(Purpose::Bulk, Retry::Always, request.clone()).await {
-                Err(error) if error.kind() == ErrorKind::OutsideHistory && members > 1 => members -= 1,
+            plan.prefer = members.last().copied();
+            match core.call_with(plan, send, |page| page.header).await {
+                Err(error) if error.kind() == ErrorKind::OutsideHistory && members.len() > 1 => members.pop(),
                 answered => return Ok(answered?.answer),
-            }
+            };
         }
     }
 }

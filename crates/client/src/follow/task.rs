@@ -103,7 +103,7 @@ impl Task {
 
     /// Reports an error, and begins a new list if nothing else helps.
     async fn recover(&mut self, list: &mut Option<List>, error: Error) -> Result<()> {
-        tracing::debug!(range = ?self.range, %error, "following is interrupted");
+        tracing::debug!(range = ?self.range, error = format_args!("{error:#}"), "following is interrupted");
         let values = match (error.kind(), &*list) {
             (ErrorKind::HistoryReset | ErrorKind::FutureRevision, _) => Values::All,
             (ErrorKind::Compacted, Some(overtaken)) => overtaken.values,
@@ -126,7 +126,7 @@ impl Task {
         self.interrupted(Some(ended.clone()), Instant::now()).await?;
         self.check_history().await?;
         let Err(error) = self.read_retained().await else { return Ok(()) };
-        tracing::debug!(%error, "can't read retained history");
+        tracing::debug!(error = format_args!("{error:#}"), "can't read retained history");
         *retained_tries += 1;
         let is_worth_retrying = error.is_recoverable() && *retained_tries < RETAINED_TRIES;
         Err(if is_worth_retrying || error.kind() == ErrorKind::HistoryReset { error } else { ended })

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use crate::kv::read_point::ReadPoint;
-use crate::transport::{Answered, Limit, Plan, Purpose, Retry, grpc, runtime};
+use crate::transport::{Answered, Plan, Purpose, Retry, grpc, runtime};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Listing, Result, Revision};
 
 /// Stream of the pages of a list; see [`ListBuilder::pages`](crate::request::ListBuilder::pages). Use it as a
@@ -185,11 +185,7 @@ impl PageRequest {
         };
         let core = &self.client.core;
         let _turn = core.turn(Purpose::Bulk, core.call_timeout).await?;
-        // The client has chosen the size of the page, so it must not fail because the link is too slow for that.
-        let mut timeouts = core.timeouts();
-        if timeouts.limit == Limit::Whole {
-            timeouts.limit = Limit::Silence;
-        }
+        let timeouts = core.timeouts().for_page();
         core.call_with(Plan::new::<RangeRequest>(Purpose::Bulk, Retry::Always, timeouts), send, |page| page.header)
             .await
     }

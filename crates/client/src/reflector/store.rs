@@ -160,7 +160,10 @@ impl<V> Store<V> {
         Some(pair.mod_revision())
     }
 
-    pub(super) fn range<'a, K: AsRef<[u8]> + 'a>(&'a self, range: &'a impl RangeBounds<K>) -> impl Iterator<Item = &'a Arc<V>> {
+    pub(super) fn range<'a, K: AsRef<[u8]> + 'a>(
+        &'a self,
+        range: &'a impl RangeBounds<K>,
+    ) -> impl Iterator<Item = &'a Arc<V>> {
         let start = range.start_bound().map(AsRef::as_ref);
         let end = range.end_bound().map(AsRef::as_ref);
         // The map would panic if it got both bounds of an inverted range.

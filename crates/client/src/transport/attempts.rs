@@ -156,6 +156,7 @@ impl<'a> Call<'a> {
     /// Obtains the token and the connection for an attempt, after a pause.
     fn prepare(&self, pause: Duration) -> impl Future<Output = Result<(Token, Connection), Fault>> + use<'a> {
         let Call { core, refused, avoid, plan: Plan { purpose, .. }, .. } = *self;
+        let prefer = self.plan.prefer.filter(|_| self.count == 0);
         async move {
             if !pause.is_zero() {
                 sleep(pause).await;
@@ -166,7 +167,7 @@ impl<'a> Call<'a> {
                 let token = core.auth.token(refused).await?;
                 let connection = match core.pinned {
                     true => core.pool.first(purpose).await?,
-                    false => core.pool.connection(purpose, avoid).await,
+                    false => core.pool.connection_preferring(purpose, prefer, avoid).await,
                 };
                 Ok((token, connection))
             };

@@ -74,6 +74,11 @@ pub(crate) enum Limit {
 }
 
 impl Timeouts {
+    /// The program has not chosen the size of a page, so that must not fail because the link is too slow for it.
+    pub(crate) fn for_page(self) -> Timeouts {
+        if self.limit == Limit::Whole { Timeouts { limit: Limit::Silence, ..self } } else { self }
+    }
+
     /// Limits the time to reach a server, but not the time until it answers.
     pub(crate) fn unlimited_answer(self) -> Timeouts {
         Timeouts { limit: Limit::Sending, ..self }
@@ -88,12 +93,14 @@ pub(crate) struct Plan {
     pub(super) purpose: Purpose,
     pub(super) retry: Retry,
     pub(super) timeouts: Timeouts,
+    /// Endpoint for the first attempt, if it is healthy.
+    pub(crate) prefer: Option<usize>,
 }
 
 impl Plan {
     /// Plans a call with a request of type `Q`.
     pub(crate) fn new<Q>(purpose: Purpose, retry: Retry, timeouts: Timeouts) -> Plan {
-        Plan { request: type_name::<Q>(), purpose, retry, timeouts }
+        Plan { request: type_name::<Q>(), purpose, retry, timeouts, prefer: None }
     }
 }
 
