@@ -230,7 +230,7 @@ async fn own_writes_do_not_hide_those_of_others() {
     for key in ["/jobs/a", "/parts/a"] {
         let server = TestServer::start().await;
         let other = server.client();
-        let handler = async move |client: Client, other: Client, job: u32| -> RunResult {
+        let handler = async |client: Client, other: Client, key: &'static str, job: u32| -> RunResult {
             if job == 1 {
                 other.put(key, "2").await?;
                 // These change nothing, so their responses have the revision of the other's write.
@@ -240,7 +240,7 @@ async fn own_writes_do_not_hide_those_of_others() {
             }
             Ok(Next::on_change())
         };
-        let runs = runs_of(&server, |client, job| Box::pin(handler(client, other.clone(), job)), async {}).await;
+        let runs = runs_of(&server, |client, job| Box::pin(handler(client, other.clone(), key, job)), async {}).await;
         assert_eq!(runs, [1, 3], "{key}");
     }
 }
