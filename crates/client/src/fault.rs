@@ -167,14 +167,6 @@ const UNIMPLEMENTED: i32 = 12;
 const UNAVAILABLE: i32 = 14;
 
 impl Fault {
-    /// Returns the etcd error, if it is one.
-    pub fn etcd(&self) -> Option<EtcdError> {
-        match self {
-            Fault::Etcd(error) => Some(*error),
-            _ => None,
-        }
-    }
-
     /// Returns whether a write may have been applied although it failed.
     pub fn may_have_applied(&self) -> bool {
         match self {
@@ -403,9 +395,9 @@ mod tests {
     #[test]
     fn every_etcd_error_is_recognized_by_its_message() {
         for &error in EtcdError::ALL {
-            assert_eq!(judge(&Status::from(error)).etcd(), Some(error));
+            assert!(matches!(judge(&Status::from(error)), Fault::Etcd(found) if found == error));
             // etcd sends some errors with a different code than its error table says.
-            assert_eq!(judge(&Status::unknown(error.text())).etcd(), Some(error));
+            assert!(matches!(judge(&Status::unknown(error.text())), Fault::Etcd(found) if found == error));
         }
     }
 

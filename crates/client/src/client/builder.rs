@@ -351,6 +351,7 @@ impl ClientBuilder {
             successors: self.successors,
             observer: observer.clone(),
             owner,
+            token: Arc::default(),
         };
         let pool = Pool::new(options, random.fork());
         Ok(Client::new(Core {

@@ -30,7 +30,7 @@ pub(crate) struct Claim {
 }
 
 impl Claims {
-    /// Claims a key, or reclaims `None` if it is taken.
+    /// Claims a key, or returns `None` if it is taken.
     pub(crate) fn try_claim(&self, key: &Bytes) -> Option<Claim> {
         let queue = self.queue(key);
         Some(Claim { _head: queue.head.clone().try_lock_owned().ok()?, queue })

@@ -164,11 +164,9 @@ impl Client {
     pub async fn close(&self) -> Result<()> {
         runtime::current()?;
         let core = &self.core;
-        core.lifetime.start_closing();
-        within(core.call_timeout, core.lifetime.leases_ended()).await;
-        let left = core.lifetime.leases_left();
+        within(core.call_timeout, core.lifetime.end_leases()).await;
         let why = core.why_unavailable();
-        core.lifetime.close();
+        let left = core.lifetime.close();
         self.hub.close();
         core.pool.set_endpoints(Vec::new());
         if left == 0 {

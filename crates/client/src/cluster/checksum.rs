@@ -15,13 +15,9 @@ pub(crate) struct Checksum {
 impl Checksum {
     /// Adds the next chunk, of any length.
     pub(crate) fn add(&mut self, bytes: &[u8]) {
-        let kept = bytes.len().min(LENGTH);
-        let (settled, kept) = bytes.split_at(bytes.len() - kept);
-        let surplus = (self.last.len() + kept.len()).saturating_sub(LENGTH);
-        self.hash.update(&self.last[..surplus]);
-        self.last.drain(..surplus);
-        self.hash.update(settled);
-        self.last.extend_from_slice(kept);
+        self.last.extend_from_slice(bytes);
+        let settled = self.last.len().saturating_sub(LENGTH);
+        self.hash.update(self.last.drain(..settled));
     }
 
     /// Returns whether the checksum is correct.

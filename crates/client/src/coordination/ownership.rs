@@ -1,8 +1,7 @@
 //! Ownership of a lock or a leadership.
 
-use std::fmt;
-
 use bytes::Bytes;
+use stentor_proto::debug_fields;
 
 use crate::coordination::loss::key_lost;
 use crate::coordination::queue_key::QueueKey;
@@ -115,12 +114,4 @@ impl<T: Send + Sync + 'static> Collection<T> {
     }
 }
 
-impl fmt::Debug for Ownership {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ownership")
-            .field("key", self.key())
-            .field("fence", &self.fence())
-            .field("lease", self.lease())
-            .finish()
-    }
-}
+debug_fields!(Ownership { key: key.key, fence: created, lease: key.lease });

@@ -124,11 +124,8 @@ impl Lease {
 
     /// Returns how long the lease is certain to live; zero if that is unknown.
     pub fn remaining(&self) -> Duration {
-        let validity = &self.0.keeper.validity;
-        match validity.has_changed() {
-            Ok(_) => validity.borrow().remaining(Instant::now()),
-            Err(_) => Duration::ZERO,
-        }
+        let LeaseState::Alive { valid_until } = self.state() else { return Duration::ZERO };
+        Instant::from_std(valid_until) - Instant::now()
     }
 
     /// Returns a stream of states: the current one first, then every change, including renewals, which extend

@@ -22,7 +22,7 @@ pub(super) struct Keeper {
     validity: watch::Sender<Validity>,
     /// True once the lease should be revoked; closed when the last handle is dropped.
     revoke_requested: watch::Receiver<bool>,
-    guard: LeaseGuard,
+    _guard: LeaseGuard,
 }
 
 /// Keeper side of a lease's handles.
@@ -46,7 +46,7 @@ impl Keeper {
         let patience = core.pool.try_timeout().min((granted.ttl / 10).max(SHORTEST_TRY));
         let timeouts = Timeouts { call: Some(granted.ttl.max(patience)), limit: Limit::Whole, patience };
         let pauses = core.backoff.start();
-        (Keeper { core, id: granted.id, timeouts, pauses, renewal, validity, revoke_requested, guard }, keeper)
+        (Keeper { core, id: granted.id, timeouts, pauses, renewal, validity, revoke_requested, _guard: guard }, keeper)
     }
 
     pub(super) async fn run(mut self) {
@@ -70,7 +70,7 @@ impl Keeper {
             tokio::select! {
                 biased;
                 _ = self.revoke_requested.changed() => return true,
-                () = self.guard.lifetime().closing() => return true,
+                () = self.core.lifetime.closing() => return true,
                 Some(renewed) = OptionFuture::from(call.as_mut()) => {
                     call = None;
                     self.renewed(renewed);
@@ -121,7 +121,7 @@ impl Keeper {
             let pause = self.core.pause(&mut self.pauses);
             tokio::select! {
                 // The lease expires without renewals.
-                () = gone(&mut self.revoke_requested), if !self.guard.lifetime().is_closing() => return,
+                () = gone(&mut self.revoke_requested), if !self.core.lifetime.is_closing() => return,
                 () = tokio::time::sleep(pause) => {}
             }
         }
@@ -141,7 +141,7 @@ impl Keeper {
 impl Drop for Keeper {
     fn drop(&mut self) {
         if !self.renewal.validity().is_lost() {
-            self.guard.not_revoked();
+            self.core.lifetime.not_revoked();
         }
     }
 }

@@ -85,14 +85,6 @@ impl Validity {
         }
     }
 
-    /// Returns how long the lease is certain to live.
-    pub(super) fn remaining(&self, now: Instant) -> Duration {
-        match self.phase {
-            Phase::Kept => self.valid_until.saturating_duration_since(now),
-            Phase::Ending | Phase::Lost(_) => Duration::ZERO,
-        }
-    }
-
     pub(super) fn is_lost(&self) -> bool {
         matches!(self.phase, Phase::Lost(_))
     }
@@ -225,7 +217,6 @@ mod tests {
         // The answer took 15 s. The TTL counts from when the renewal was sent.
         renewal.answered(start + seconds(10), TTL);
         assert!(alive(&renewal, start + seconds(39)) && !alive(&renewal, start + seconds(40)));
-        assert_eq!(renewal.validity().remaining(start + seconds(25)), seconds(15));
         // The answer to an older renewal doesn't shorten the lease.
         renewal.answered(start + seconds(5), TTL);
         assert!(alive(&renewal, start + seconds(39)));
@@ -244,7 +235,6 @@ mod tests {
         now = start + TTL;
         assert_eq!(renewal.tick(now), Tick { send: false, report_doubt: true });
         assert_eq!(renewal.validity().state(now), LeaseState::Doubtful);
-        assert_eq!(renewal.validity().remaining(now), Duration::ZERO);
         assert_eq!(renewal.tick(now + seconds(1)), Tick::default());
         assert_eq!(renewal.wake(), None, "nothing to do until the renewal is answered");
         // The lease was alive throughout.

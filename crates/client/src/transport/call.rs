@@ -171,7 +171,7 @@ impl Core {
     #[cfg(feature = "admin")]
     pub(crate) fn for_endpoint(&self, endpoint: &crate::Endpoint) -> Core {
         Core {
-            pool: self.pool.for_endpoint(endpoint.clone(), self.backoff, self.fork_random()),
+            pool: self.pool.for_endpoint(endpoint.clone(), self.fork_random()),
             endpoint_sync: Arc::default(),
             // These calls return the state of this member, even if it is stale.
             newest_revision: Arc::default(),
@@ -205,7 +205,7 @@ impl Core {
 
     /// Returns the reason why no call can succeed, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        self.pool.why_unavailable().or_else(|| self.auth.why_unavailable())
+        self.auth.why_unavailable()
     }
 
     /// Returns the default time limits.

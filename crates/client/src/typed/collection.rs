@@ -322,9 +322,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # Cancel safety
     /// If the future is dropped, the key may or may not have been deleted.
     pub async fn delete_unchanged(&self, entry: &Entry<T>) -> Result<bool> {
-        let name = entry.pair.key();
-        let unchanged = key(name).mod_revision().eq(entry.pair.mod_revision());
-        Ok(self.client.txn().when(unchanged).then(delete(name)).await?.succeeded)
+        let deleted = self.client.delete_unchanged(entry.pair.key(), entry.pair.mod_revision()).await?;
+        Ok(matches!(deleted, Swap::Done(_)))
     }
 
     /// Lists all keys at one revision. Values that can't be decoded don't fail the list:

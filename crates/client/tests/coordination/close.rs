@@ -67,7 +67,7 @@ async fn closing_a_client_without_a_server_ends_after_the_call_timeout() {
     let begun = Instant::now();
     let error = client.close().await.unwrap_err();
     assert_eq!((error.kind(), begun.elapsed().as_secs()), (ErrorKind::Ambiguous, 5));
-    assert!(error.to_string().starts_with("1 lease could not be revoked and expires by itself: "), "{error}");
+    assert!(format!("{error:#}").starts_with("1 lease could not be revoked and expires by itself: "), "{error}");
     failed(client.get("a").await, ErrorKind::Closed);
     assert_eq!(soon(lease.lost()).await, LeaseLoss::Closed);
 }

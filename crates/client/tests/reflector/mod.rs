@@ -504,7 +504,7 @@ async fn waiting_for_a_reflector_can_be_limited() {
     let begun = tokio::time::Instant::now();
     let error = copy.ready().within(Duration::from_secs(30)).await.unwrap_err();
     assert_eq!((error.kind(), begun.elapsed().as_secs()), (ErrorKind::DeadlineExceeded, 30));
-    assert!(error.to_string().contains("cannot reach"), "{error}");
+    assert!(format!("{error:#}").contains("cannot reach"), "{error}");
     let member = TestServer::of_cluster(1).await;
     let copy = member.client().reflect(KeyRange::all()).start();
     copy.ready().within(Duration::from_secs(30)).await.unwrap();

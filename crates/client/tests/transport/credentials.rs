@@ -270,7 +270,7 @@ async fn failing_credential_sources_are_retried_until_the_deadline() {
     let client = with_vault(client(&gate), &vault);
     let error = client.get("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("the vault is sealed"), "{error}");
+    assert!(format!("{error:#}").contains("the vault is sealed"), "{error}");
     assert_eq!(error.source().unwrap().to_string(), "the vault is sealed");
     assert!(vault.asked.load(Ordering::Relaxed) > 3);
     let waiting = tokio::spawn(async move { get(&client).await });

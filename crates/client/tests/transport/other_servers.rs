@@ -93,5 +93,5 @@ async fn connect_waits_for_an_endpoint_that_is_still_starting() {
     server.open("b:1");
     soon(connecting).await.unwrap().unwrap();
     let error = server.by_address(&["a:1"]).connect().await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("refused"), "{error}");
+    assert!(error.kind() == ErrorKind::Unavailable && format!("{error:#}").contains("refused"), "{error}");
 }

@@ -81,6 +81,6 @@ async fn calls_report_a_panic_of_the_connector() {
     for client in [named, connected(member.other_network(), Clumsy::new(u64::MAX))] {
         let error = client.get("k").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        assert!(error.to_string().contains("panicked: simulated panic"), "{error}");
+        assert!(format!("{error:#}").contains("panicked: simulated panic"), "{error}");
     }
 }

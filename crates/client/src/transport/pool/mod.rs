@@ -58,6 +58,8 @@ pub(crate) struct PoolOptions {
     pub(crate) successors: Successors,
     pub(crate) observer: Observer,
     pub(crate) owner: Owner,
+    /// The newest token, which the pools of single members share. Checks use it, but don't replace it.
+    pub(crate) token: Arc<Mutex<Option<Token>>>,
 }
 
 /// Lock order: `members`, `health`, the slot of a connection. The other locks are held alone.
@@ -71,8 +73,6 @@ struct PoolState {
     recoveries: watch::Sender<()>,
     /// Notified when a failure shows that every endpoint fails because of TLS or its cluster.
     distrust: watch::Sender<()>,
-    /// The newest token. Checks use it, but don't replace it.
-    token: Arc<Mutex<Option<Token>>>,
 }
 
 /// Time without any usable member of the reported ones before the program's endpoints are tried again.
@@ -92,10 +92,6 @@ enum Rank {
 
 impl Pool {
     pub(crate) fn new(options: PoolOptions, random: Random) -> Pool {
-        Pool::with_token(options, random, Arc::default())
-    }
-
-    fn with_token(options: PoolOptions, random: Random, token: Arc<Mutex<Option<Token>>>) -> Pool {
         let health = Health::new(options.endpoints.len(), options.backoff, random);
         Pool(Arc::new(PoolState {
             members: Mutex::new(Endpoints::new(options.endpoints.clone())),
@@ -105,18 +101,17 @@ impl Pool {
             health: Mutex::new(health),
             recoveries: watch::Sender::default(),
             distrust: watch::Sender::default(),
-            token,
         }))
     }
 
     /// Returns the newest token, if one was fetched.
     pub(crate) fn token(&self) -> Option<Token> {
-        self.0.token.lock().clone()
+        self.0.options.token.lock().clone()
     }
 
     /// Sets the token for future requests.
     pub(crate) fn set_token(&self, token: Token) {
-        *self.0.token.lock() = Some(token);
+        *self.0.options.token.lock() = Some(token);
     }
 
     pub(crate) fn try_timeout(&self) -> Duration {
@@ -230,9 +225,9 @@ impl Pool {
 
     /// Returns a pool with the same options and token for a single endpoint.
     #[cfg(feature = "admin")]
-    pub(crate) fn for_endpoint(&self, endpoint: Endpoint, backoff: Backoff, random: Random) -> Pool {
-        let options = PoolOptions { endpoints: vec![endpoint], backoff, ..self.0.options.clone() };
-        Pool::with_token(options, random, self.0.token.clone())
+    pub(crate) fn for_endpoint(&self, endpoint: Endpoint, random: Random) -> Pool {
+        let options = PoolOptions { endpoints: vec![endpoint], ..self.0.options.clone() };
+        Pool::new(options, random)
     }
 
     /// Records that a call on the connection was answered.

@@ -1,9 +1,8 @@
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_proto::bug;
+use stentor_proto::debug_fields;
 
 use crate::txn::get;
 use crate::txn::stm::sets::{Isolation, Sets, Write, pairs_by_key};
@@ -61,12 +60,7 @@ impl Transaction {
         let key = key.into_bytes();
         self.fetch(std::slice::from_ref(&key)).await?;
         let run = self.0.run.lock();
-        let Some(run) = run.as_ref() else { return Err(ended()) };
-        let Some(pair) = run.sets.reads.get(&key) else {
-            bug!("{key:?} was fetched, but is not part of the read set");
-            return Err(Error::internal());
-        };
-        Ok(pair.clone())
+        run.as_ref().and_then(|run| run.sets.reads.get(&key).cloned()).ok_or_else(ended)
     }
 
     /// Creates or changes a key when the run is committed. The key is detached from its lease.
@@ -108,10 +102,7 @@ impl Transaction {
         if missing.is_empty() {
             return Ok(());
         }
-        let read = |key: &Bytes| match at {
-            Some(revision) => get(key).at(revision),
-            None => get(key),
-        };
+        let read = |key| get(key).at(at.unwrap_or(Revision::ZERO));
         let answer = self.0.client.txn().then_all(missing.iter().map(read)).await;
         let mut run = self.0.run.lock();
         let Some(run) = run.as_mut() else { return Err(ended()) };
@@ -129,10 +120,7 @@ impl Transaction {
 
     /// Ends the run. Remaining handles have no effect afterwards.
     pub(super) fn end(&self) -> Result<Running> {
-        self.0.run.lock().take().ok_or_else(|| {
-            bug!("the run of a transaction is ended twice");
-            Error::internal()
-        })
+        self.0.run.lock().take().ok_or_else(ended)
     }
 }
 
@@ -140,14 +128,4 @@ fn ended() -> Error {
     Error::with(ErrorKind::Closed, "this run of the transaction has ended")
 }
 
-impl fmt::Debug for Transaction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let run = self.0.run.lock();
-        let sets = run.as_ref().map(|run| &run.sets);
-        f.debug_struct("Transaction")
-            .field("isolation", &self.0.isolation)
-            .field("read", &sets.map(|sets| sets.reads.keys().collect::<Vec<_>>()))
-            .field("written", &sets.map(|sets| sets.writes.keys().collect::<Vec<_>>()))
-            .finish_non_exhaustive()
-    }
-}
+debug_fields!(Transaction { isolation: 0.isolation });
