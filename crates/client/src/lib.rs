@@ -249,7 +249,7 @@ pub mod request {
         Compact, ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, Put, PutAll, PutPrev, ReadPoint,
     };
     pub use crate::lease::{LeaseBuilder, LeaseGrant, TimeToLive};
-    pub use crate::reflector::{Latest, ReflectBuilder, ReflectorWait};
+    pub use crate::reflector::{Latest, ReflectBuilder};
     pub use crate::txn::stm::Stm;
     pub use crate::watch::WatchBuilder;
 }

@@ -48,6 +48,7 @@ const LONG_LIST: u64 = 30;
 const MAX_GROUPS: usize = 12;
 
 /// The changes after a revision, newest first.
+#[allow(clippy::large_enum_variant, reason = "there is only one")]
 enum Changes {
     /// Unlike the changes of a prefix, these include the last one before a compaction.
     OfKey {

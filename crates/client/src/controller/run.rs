@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use stentor_proto::debug_fields;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::controller::builder::{OnStart, Reruns, Shutdown};
 use crate::controller::own_writes::OwnWrites;
@@ -365,7 +365,7 @@ impl<T: Send + Sync + 'static> Term<T> {
         let is_to_key = |write: &Write| write.id == client.write_id(write.id.revision) && write.keys.contains(&stored);
         let newest = writes.iter().filter(|write| is_to_key(write)).map(|write| write.id.revision).max();
         if let Some(revision) = newest
-            && self.copy.wait_for(revision).within(OWN_WRITE_TIMEOUT).await.is_err()
+            && !matches!(timeout(OWN_WRITE_TIMEOUT, self.copy.wait_for(revision)).await, Ok(Ok(())))
         {
             // The key runs again when the change arrives.
             writes.retain(|write| !is_to_key(write));
@@ -422,7 +422,7 @@ impl<T: Send + Sync + 'static> Term<T> {
 }
 
 /// Waits until the copy has ended, and returns the reason.
-async fn ended<V: Send + Sync>(changes: &mut Subscription<V>) -> Error {
+async fn ended<V>(changes: &mut Subscription<V>) -> Error {
     loop {
         if let Err(error) = changes.changed().await {
             return error;
@@ -431,39 +431,25 @@ async fn ended<V: Send + Sync>(changes: &mut Subscription<V>) -> Error {
 }
 
 /// Waits until this program leads, and its copy includes everything written before.
-async fn lead<V: Send + Sync>(copy: &Reflector<V>, campaign: &Campaign) -> Result<Leadership> {
+async fn lead<V>(copy: &Reflector<V>, campaign: &Campaign) -> Result<Leadership> {
     let leadership = campaign.clone().await?;
     let proof = leadership.txn().await?;
     if proof.succeeded {
         tokio::select! {
             caught_up = copy.wait_for(proof.revision) => return caught_up.map(|()| leadership),
             () = compare(copy) => return Ok(leadership),
-            // `Leadership::lost` would start a watch that `unblock` describes.
+            // `Leadership::lost` would start a watch that delays progress notifications; see `compare`.
             _ = leadership.lease().doubted() => {}
-            () = unblock(&leadership, &campaign.value) => {}
         }
     }
     Err(Error::new(ErrorKind::LeaseLost))
 }
 
-/// Writes the leader's key again until the leadership is lost. Servers answer no progress request while a watch of the
-/// same stream waits for the next revision, for example that of another leadership. Any write ends this.
-async fn unblock(leadership: &Leadership, value: &Bytes) {
+/// Waits until the copy has the same keys as the store, in case no progress notification comes. Some servers send
+/// none while a watch of the same stream waits for the next revision, and those of old versions are unreliable.
+async fn compare<V>(copy: &Reflector<V>) {
     loop {
         sleep(CATCH_UP_TIME).await;
-        match leadership.proclaim(value).await {
-            Err(error) if error.kind() == ErrorKind::LeaseLost => return,
-            Err(error) => tracing::debug!(%error, "the controller waits for its copy"),
-            Ok(()) => {}
-        }
-    }
-}
-
-/// Waits until the copy has the same keys as the store, for servers without reliable progress notifications. Begins
-/// after the first write of [`unblock`], which is cheaper and usually sufficient.
-async fn compare<V: Send + Sync>(copy: &Reflector<V>) {
-    loop {
-        sleep(2 * CATCH_UP_TIME).await;
         match copy.matches_store().await {
             Ok(()) => return,
             // Permanent errors also end the copy.

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_stream::try_stream;
 use bytes::Bytes;
-use futures_core::{FusedStream, Stream};
+use futures_core::Stream;
 use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
@@ -37,7 +37,7 @@ pub struct Election {
 #[must_use = "a candidate stands when it is awaited"]
 pub struct Campaign {
     pub(super) election: Election,
-    pub(crate) value: Bytes,
+    value: Bytes,
     pub(super) session: Session,
 }
 
@@ -69,7 +69,6 @@ pub struct Observe(Election);
 #[must_use = "streams do nothing unless polled"]
 pub struct Observation {
     leaders: Pin<Box<dyn Stream<Item = Result<Option<KeyValue>>> + Send + Sync>>,
-    ended: bool,
 }
 
 impl Client {
@@ -205,7 +204,7 @@ impl Observe {
         let mut updates = self.0.client.follow(self.0.candidates());
         let mut candidates = Candidates::new();
         updates.existing(|update| apply(&mut candidates, update)).await?;
-        Ok(Observation { leaders: Box::pin(leaders(candidates, updates)), ended: false })
+        Ok(Observation { leaders: Box::pin(leaders(candidates, updates)) })
     }
 }
 
@@ -243,15 +242,7 @@ impl Stream for Observation {
     type Item = Result<Option<KeyValue>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let leader = ready!(self.leaders.as_mut().poll_next(cx));
-        self.ended = !matches!(leader, Some(Ok(_)));
-        Poll::Ready(leader)
-    }
-}
-
-impl FusedStream for Observation {
-    fn is_terminated(&self) -> bool {
-        self.ended
+        self.leaders.as_mut().poll_next(cx)
     }
 }
 

@@ -1,7 +1,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use futures_core::{FusedStream, Stream};
+use futures_core::Stream;
 use futures_util::{StreamExt, TryStreamExt as _};
 use stentor_proto::debug_fields;
 
@@ -77,17 +77,10 @@ impl<T> Stream for Scan<T> {
             }
             let Some(pages) = &mut self.pages else { return Poll::Ready(None) };
             let Some(page) = ready!(pages.poll_next(cx)) else {
-                self.pages = None;
                 return Poll::Ready(None);
             };
             self.page = page?.into_iter();
         }
-    }
-}
-
-impl<T> FusedStream for Scan<T> {
-    fn is_terminated(&self) -> bool {
-        self.start.is_none() && self.pages.is_none()
     }
 }
 

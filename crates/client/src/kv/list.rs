@@ -1,5 +1,3 @@
-use std::cmp::Reverse;
-
 use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -111,28 +109,9 @@ impl ListBuilder {
         self
     }
 
-    /// Returns only pairs that were last modified after this revision. The server reads the whole range for each page,
-    /// as for all filters by revision.
+    /// Returns only pairs that were last modified after this revision. The server reads the whole range for each page.
     pub fn modified_after(mut self, revision: Revision) -> Self {
         self.options.request.min_mod_revision = revision.next().get();
-        self
-    }
-
-    /// Returns only pairs that were last modified before this revision.
-    pub fn modified_before(mut self, revision: Revision) -> Self {
-        self.options.request.max_mod_revision = last_before(revision);
-        self
-    }
-
-    /// Returns only keys that were created after this revision.
-    pub fn created_after(mut self, revision: Revision) -> Self {
-        self.options.request.min_create_revision = revision.next().get();
-        self
-    }
-
-    /// Returns only keys that were created before this revision.
-    pub fn created_before(mut self, revision: Revision) -> Self {
-        self.options.request.max_create_revision = last_before(revision);
         self
     }
 
@@ -172,21 +151,6 @@ impl ListBuilder {
         Ok(lasts.into_iter().next_back())
     }
 
-    /// Returns the pairs that were modified last, the newest first. The [`limit`](Self::limit) applies to the sorted
-    /// pairs. The answer is a single message, so set a limit for large ranges.
-    ///
-    /// # Errors
-    /// Returns the errors of the list.
-    ///
-    /// # Cancel safety
-    /// The same as for the list.
-    pub async fn newest_first(self) -> Result<Vec<KeyValue>> {
-        let mut pairs = self.descending(SortTarget::Mod).await?;
-        pairs.sort_by_key(|pair| Reverse(pair.mod_revision()));
-        pairs.truncate(self.options.limit);
-        Ok(pairs)
-    }
-
     /// Reads each interval of the range in descending order, up to the limit. A segment consists of two.
     async fn descending(&self, by: SortTarget) -> Result<Vec<KeyValue>> {
         let ListOptions { client, limit, request, .. } = &self.options;
@@ -210,12 +174,6 @@ impl ListBuilder {
         let read = |point| Pages::new(self.options.clone(), point).read();
         ReadPoint::with_retries(self.at, read).await
     }
-}
-
-/// Returns the last revision before `revision` as the maximum of a filter. Zero would mean no maximum; no key was
-/// created or modified at revision 1.
-fn last_before(revision: Revision) -> i64 {
-    revision.previous().get().max(1)
 }
 
 awaitable!(ListBuilder::read -> Listing);

@@ -1,23 +1,14 @@
-use std::fmt;
 use std::ops::RangeBounds;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
 use stentor_proto::debug_fields;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::reason::Reason;
 use crate::reflector::ReflectBuilder;
 use crate::reflector::shared::SharedCopy;
-use crate::reflector::store::Store;
 use crate::reflector::task::Task;
-use crate::transport::within;
-use crate::{
-    DecodeError, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, ReflectorStatus, Result, Revision, Snapshot,
-};
+use crate::{DecodeError, KeyValue, ReflectorStatus, Result, Revision, Snapshot};
 
 /// In-memory copy of a range of keys, in key order; see [`Client::reflect`](crate::Client::reflect).
 ///
@@ -28,21 +19,11 @@ use crate::{
 /// - It [follows](crate::Client::follow) the range. Across a gap, it changes from the old revision to the new one
 ///   atomically, and unchanged pairs are not reported again. Until then the old copy remains available.
 /// - It lags behind the store by the time changes take to arrive, and longer during an outage; see
-///   [`status`](Self::status). [`wait_for`](Self::wait_for) and [`get_linearizable`](Self::get_linearizable) wait until
-///   it has caught up.
+///   [`status`](Self::status). [`wait_for`](Self::wait_for) waits until it has caught up.
 /// - Errors that may be temporary, including a denied permission, are reported and retried with exponential backoff. A
 ///   wrong password, an empty range and a closed client are permanent.
 /// - It uses memory for the pairs and a second copy of their keys, and during a gap for the pairs that differ.
 pub struct Reflector<V = KeyValue>(Arc<Owner<V>>);
-
-/// Request to wait until a [`Reflector`] has reached a state; see [`Reflector::ready`] and [`Reflector::wait_for`].
-/// Await it to wait for as long as it takes.
-#[must_use = "nothing waits until it is awaited"]
-pub struct ReflectorWait<'a, V = KeyValue> {
-    reflector: &'a Reflector<V>,
-    /// `None` to wait only for the first complete list.
-    revision: Option<Revision>,
-}
 
 /// Ends the task when it is dropped.
 struct Owner<V> {
@@ -72,25 +53,14 @@ impl<V> Reflector<V> {
     /// Waits until the copy is complete for the first time.
     ///
     /// # Errors
-    /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) and other errors that are not retryable. The reflector
+    /// Returns [`PermissionDenied`](crate::ErrorKind::PermissionDenied) and other errors that are not retryable. The reflector
     /// continues to try unless [`status`](Self::status) reports that it has ended. Without a server, this waits
-    /// indefinitely, unless it is limited by [`within`](ReflectorWait::within).
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use std::time::Duration;
-    /// use stentor_client::KeyRange;
-    ///
-    /// let services = client.reflect(KeyRange::prefix("/svc/")).start();
-    /// services.ready().within(Duration::from_secs(10)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// indefinitely: use `tokio::time::timeout`, and find the cause in the status.
     ///
     /// # Cancel safety
     /// The future is cancel safe.
-    pub fn ready(&self) -> ReflectorWait<'_, V> {
-        ReflectorWait { reflector: self, revision: None }
+    pub async fn ready(&self) -> Result<()> {
+        self.shared().until(|state, _| state.is_complete()).await
     }
 
     /// Waits until the copy includes everything up to a revision, for example the revision of a write. Meanwhile, the
@@ -107,56 +77,14 @@ impl<V> Reflector<V> {
     ///
     /// # Cancel safety
     /// The future is cancel safe.
-    pub fn wait_for(&self, revision: Revision) -> ReflectorWait<'_, V> {
-        ReflectorWait { reflector: self, revision: Some(revision) }
+    pub async fn wait_for(&self, revision: Revision) -> Result<()> {
+        let _waiting = self.shared().add_waiter();
+        self.shared().until(|state, _| state.is_complete() && state.revision >= revision).await
     }
 
     /// Returns one key from the copy.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Arc<V>> {
         self.shared().read().get(key.as_ref()).cloned()
-    }
-
-    /// Returns one key with the guarantees of a linearizable read: the result includes every write acknowledged before
-    /// this call. Only the current revision is requested from the server. The value comes from the copy, once it has
-    /// caught up.
-    ///
-    /// # Errors
-    /// Returns the errors of a [read](crate::request::Get) and of [`ready`](Self::ready);
-    /// [`InvalidValue`](ErrorKind::InvalidValue) if the value can't be decoded;
-    /// [`InvalidArgument`](ErrorKind::InvalidArgument) for a key outside of the range;
-    /// [`DeadlineExceeded`](ErrorKind::DeadlineExceeded) if the copy has not caught up within the client's call
-    /// timeout.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    pub async fn get_linearizable(&self, key: impl IntoBytes) -> Result<Option<Arc<V>>> {
-        let key = key.into_bytes();
-        if !self.options().range.contains(&key) {
-            return Err(Error::with(ErrorKind::InvalidArgument, "the key is outside the reflected range"));
-        }
-        let now = self.options().client.list(KeyRange::key(&key)).keys_only().await?;
-        let modified = now.pairs().first().map(KeyValue::mod_revision);
-        let caught_up = self.caught_up(&key, modified, now.revision());
-        within(self.options().client.core.call_timeout, caught_up).await.ok_or_else(|| {
-            Error::with(ErrorKind::DeadlineExceeded, format!("the copy has not reached revision {}", now.revision()))
-        })??;
-        let store = self.shared().read();
-        match store.invalid.get(&key) {
-            Some(error) => Err(error.clone().into()),
-            None => Ok(store.get(&key).cloned()),
-        }
-    }
-
-    /// Waits until the copy of `key` is at least as new as what was read at `revision`. That may be the case before the
-    /// whole copy has reached the revision.
-    async fn caught_up(&self, key: &Bytes, modified: Option<Revision>, revision: Revision) -> Result<()> {
-        let shared = self.shared();
-        let same = |store: &Store<V>| {
-            let mine = store.modified(key);
-            mine == modified || mine > Some(revision)
-        };
-        let _waiting = shared.waiters.wait_for(revision);
-        shared.until(|state, store| state.is_complete() && (store.revision() >= revision || same(store))).await
     }
 
     /// Waits until the copy is at least as new as the store is now. Unlike [`wait_for`](Self::wait_for), it reads all keys
@@ -233,53 +161,10 @@ impl<V> Reflector<V> {
     }
 }
 
-impl<V> ReflectorWait<'_, V> {
-    /// Sets the maximum time to wait.
-    ///
-    /// # Errors
-    /// Returns [`DeadlineExceeded`](ErrorKind::DeadlineExceeded) after this time, with the last failure of the
-    /// reflector. The reflector continues to try.
-    ///
-    /// # Cancel safety
-    /// The future is cancel safe.
-    pub async fn within(self, timeout: Duration) -> Result<()> {
-        let reflector = self.reflector;
-        tokio::time::timeout(timeout, self.run()).await.unwrap_or_else(|_| {
-            let text = match reflector.status().last_error {
-                Some(error) => Reason::of(error).context("the copy is not up to date"),
-                None => "the copy is not up to date".into(),
-            };
-            Err(Error::with(ErrorKind::DeadlineExceeded, text))
-        })
-    }
-
-    async fn run(self) -> Result<()> {
-        let shared = self.reflector.shared();
-        let _waiting = self.revision.map(|revision| shared.waiters.wait_for(revision));
-        let revision = self.revision.unwrap_or_default();
-        shared.until(|state, _| state.is_complete() && state.revision >= revision).await
-    }
-}
-
-impl<'a, V: Send + Sync> IntoFuture for ReflectorWait<'a, V> {
-    type Output = Result<()>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
-    }
-}
-
 impl<V> Clone for Reflector<V> {
     fn clone(&self) -> Self {
         Reflector(self.0.clone())
     }
 }
 
-debug_fields!(ReflectorWait<'a, V> { revision });
-
-impl<V> fmt::Debug for Reflector<V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reflector").field("range", &self.options().range).field("status", &self.status()).finish()
-    }
-}
+debug_fields!(Reflector<V> { options: 0.options });

@@ -24,7 +24,7 @@ mod tests;
 mod wait_until;
 
 pub use builder::ReflectBuilder;
-pub use handle::{Reflector, ReflectorWait};
+pub use handle::Reflector;
 pub use latest::Latest;
 pub use snapshot::Snapshot;
 pub use status::ReflectorStatus;

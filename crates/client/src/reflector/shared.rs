@@ -1,34 +1,22 @@
 //! State shared by the task and the handles of a reflector.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::reflector::status::SyncState;
 use crate::reflector::store::Store;
-use crate::{Error, KeyValue, Result, Revision};
+use crate::{Error, KeyValue, Result};
 
 pub(super) struct SharedCopy<V> {
     store: RwLock<Store<V>>,
     /// Updated after the store, so that a caller waiting for a state finds it in the store.
     state: watch::Sender<SyncState>,
-    pub(super) waiters: Waiters,
-}
-
-/// Revisions for which callers wait, with the number of callers for each.
-#[derive(Default)]
-pub(super) struct Waiters {
-    waiting: Mutex<BTreeMap<Revision, usize>>,
-    /// Notified when a caller starts to wait.
-    pub(super) added: Notify,
-}
-
-/// Registers a caller that waits for a revision, until it is dropped.
-pub(super) struct Waiting<'a> {
-    waiters: &'a Waiters,
-    revision: Revision,
+    /// Each caller that waits for a revision holds a clone.
+    waiters: Arc<()>,
+    pub(super) waiter_added: Notify,
 }
 
 impl<V> SharedCopy<V> {
@@ -36,7 +24,8 @@ impl<V> SharedCopy<V> {
         SharedCopy {
             store: RwLock::new(Store::new(pair)),
             state: watch::Sender::new(SyncState::new(Instant::now())),
-            waiters: Waiters::default(),
+            waiters: Arc::default(),
+            waiter_added: Notify::new(),
         }
     }
 
@@ -96,29 +85,15 @@ impl<V> SharedCopy<V> {
             state.changed().await.ok();
         }
     }
-}
 
-impl Waiters {
-    pub(super) fn wait_for(&self, revision: Revision) -> Waiting<'_> {
-        *self.waiting.lock().entry(revision).or_default() += 1;
-        self.added.notify_one();
-        Waiting { waiters: self, revision }
+    /// Has progress notifications requested until the result is dropped.
+    pub(super) fn add_waiter(&self) -> Arc<()> {
+        let waiter = self.waiters.clone();
+        self.waiter_added.notify_one();
+        waiter
     }
 
-    /// Returns whether a caller waits for something beyond `revision`.
-    pub(super) fn is_beyond(&self, revision: Revision) -> bool {
-        self.waiting.lock().keys().next_back() > Some(&revision)
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        let mut waiting = self.waiters.waiting.lock();
-        if let Some(count) = waiting.get_mut(&self.revision) {
-            *count -= 1;
-            if *count == 0 {
-                waiting.remove(&self.revision);
-            }
-        }
+    pub(super) fn has_waiters(&self) -> bool {
+        Arc::strong_count(&self.waiters) > 1
     }
 }

@@ -152,7 +152,7 @@ impl<V> Store<V> {
     }
 
     /// Returns the revision of a key's current value, even if that can't be decoded.
-    pub(super) fn modified(&self, key: &[u8]) -> Option<Revision> {
+    fn modified(&self, key: &[u8]) -> Option<Revision> {
         let pair = match self.invalid.get(key) {
             Some(error) => error.pair(),
             None => (self.pair)(self.get(key)?),

@@ -46,10 +46,12 @@ impl<V> Task<V> {
         loop {
             tokio::select! {
                 report = poll_fn(|cx| follow.reports().poll_next(cx)) => self.take(report.ok_or_else(Error::closed)??),
-                () = self.shared.waiters.added.notified() => progress.schedule_soon(),
-                () = progress.due() => self.watch.iter().for_each(WatchControl::request_progress),
+                () = self.shared.waiter_added.notified() => progress.schedule_soon(),
+                () = progress.due() => if let Some(watch) = &self.watch && self.shared.has_waiters() {
+                    watch.request_progress();
+                },
             }
-            progress.update(self.watch.is_some() && self.shared.waiters.is_beyond(self.shared.read().revision()));
+            progress.update(self.watch.is_some() && self.shared.has_waiters());
         }
     }
 

@@ -28,7 +28,7 @@ impl<V> Reflector<V> {
     /// The future is cancel safe.
     pub async fn wait_until(&self, mut condition: impl FnMut(&Snapshot<V>) -> bool) -> Result<Snapshot<V>> {
         let shared = self.shared();
-        shared.until(|state, _| state.is_complete()).await?;
+        self.ready().await?;
         loop {
             // The state is published after the content. If that changes in between, it is checked again.
             let checked = shared.with_state(|state| (state.revision, state.lists));

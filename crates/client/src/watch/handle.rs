@@ -1,9 +1,8 @@
-use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use futures_core::{FusedStream, Stream};
+use futures_core::Stream;
 use futures_util::StreamExt;
 use stentor_proto::debug_fields;
 
@@ -123,8 +122,7 @@ impl WatchControl {
         self.hub.send(Command::RequestProgress(self.id));
     }
 
-    /// Like [`Watch::position`]. If events are taken one by one, save [`WatchEvents::position`] instead, because this
-    /// one includes the whole batch.
+    /// Like [`Watch::position`]. It includes the whole batch, even if events are taken one by one.
     pub fn position(&self) -> Option<Revision> {
         self.buffer.position()
     }
@@ -154,12 +152,6 @@ impl Stream for Watch {
     }
 }
 
-impl FusedStream for Watch {
-    fn is_terminated(&self) -> bool {
-        self.ended
-    }
-}
-
 impl WatchEvents {
     /// Returns the next event, or `None` after the last.
     ///
@@ -167,16 +159,6 @@ impl WatchEvents {
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<WatchEvent>> {
         StreamExt::next(self).await
-    }
-
-    /// Returns the last revision that was yielded completely. After processing its events, the program can continue
-    /// [after](crate::request::WatchBuilder::after) it in its next run. `None` if the watch started at a given revision
-    /// and has not delivered anything yet.
-    pub fn position(&self) -> Option<Revision> {
-        match self.batch.as_slice().first() {
-            Some(next) => Some(next.revision().previous()),
-            None => self.watch.position(),
-        }
     }
 }
 
@@ -197,22 +179,6 @@ impl Stream for WatchEvents {
     }
 }
 
-impl FusedStream for WatchEvents {
-    fn is_terminated(&self) -> bool {
-        self.batch.as_slice().is_empty() && self.watch.ended
-    }
-}
-
-impl fmt::Debug for Watch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch").field("range", &self.range).field("position", &self.position()).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for WatchControl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WatchControl").field("position", &self.position()).finish_non_exhaustive()
-    }
-}
-
+debug_fields!(Watch { id, range });
+debug_fields!(WatchControl { id });
 debug_fields!(WatchEvents { watch });

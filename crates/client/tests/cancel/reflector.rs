@@ -1,5 +1,3 @@
-use std::cell::Cell;
-
 use stentor_client::{KeyRange, Result, Update};
 
 use super::{dropped_everywhere, nothing, polled};
@@ -23,24 +21,6 @@ async fn waiting_for_a_reflector_is_cancel_safe() -> Result<()> {
     }
     assert!(drops >= 1, "{drops}");
     Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn linearizable_reflector_reads_are_cancel_safe() {
-    let server = TestServer::start().await;
-    let client = server.client();
-    let copy = client.reflect(KeyRange::prefix("k")).start();
-    copy.ready().await.unwrap();
-    let puts = Cell::new(0);
-    // Requests the key before the copy has received it.
-    let put = async || {
-        puts.set(puts.get() + 1);
-        server.put("k", &puts.get().to_string()).await;
-    };
-    put().await;
-    let (read, drops) = dropped_everywhere(|| copy.get_linearizable("k"), put).await;
-    assert!(drops >= 1, "{drops}");
-    assert_eq!(read.unwrap().unwrap().value_str(), Some(puts.get().to_string().as_str()));
 }
 
 #[tokio::test(start_paused = true)]

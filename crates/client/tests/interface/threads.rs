@@ -88,7 +88,6 @@ fn public_types_are_send_and_sync() {
         KeyRange,
         DecodeError,
         Latest,
-        ReflectorWait<'static>,
         Entry<String>,
         ReflectBuilder,
         Reflector,
@@ -189,7 +188,6 @@ fn futures_are_moved(
     moved(client.watch(KeyRange::key("a")));
     moved(client.close());
     moved(client.latest("a"));
-    moved(client.list(KeyRange::all()).newest_first());
     moved(client.lease(Duration::from_secs(1)));
     moved(client.lease_grant(Duration::from_secs(1)));
     moved(client.lease_renew(id));
@@ -268,7 +266,6 @@ fn streams_are_moved(
     moved(snapshot.next());
     moved(copy.ready());
     moved(copy.wait_for(Revision::FIRST));
-    moved(copy.get_linearizable("a"));
     moved(guard.lost());
     moved(guard.unlock());
     moved(leads.lost());

@@ -170,7 +170,7 @@ async fn lists_can_begin_after_a_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lists_can_be_filtered_and_sorted_by_revision() {
+async fn lists_can_be_filtered_by_revision() {
     let server = TestServer::start().await;
     let client = server.client();
     let mut revisions = Vec::new();
@@ -179,15 +179,7 @@ async fn lists_can_be_filtered_and_sorted_by_revision() {
     }
     let list = || client.list(KeyRange::segment("/t")).page_entries(1);
     assert_eq!(keys(&list().modified_after(revisions[2]).await.unwrap()), ["/t", "/t/2", "/t/4"]);
-    assert_eq!(keys(&list().modified_before(revisions[3]).await.unwrap()), ["/t/1", "/t/3"]);
-    assert_eq!(keys(&list().created_after(revisions[2]).await.unwrap()), ["/t", "/t/4"]);
-    assert_eq!(keys(&list().created_before(revisions[2]).await.unwrap()), ["/t/2", "/t/3"]);
-    assert!(list().created_before(Revision::FIRST).await.unwrap().pairs().is_empty());
     assert!(list().modified_after(revisions[5]).await.unwrap().pairs().is_empty());
-    assert_eq!(keys(&list().newest_first().await.unwrap()), ["/t/4", "/t/2", "/t", "/t/1", "/t/3"]);
-    assert_eq!(keys(&list().limit(3).newest_first().await.unwrap()), ["/t/4", "/t/2", "/t"]);
-    let rest = list().created_before(revisions[3]).after_key("/t/1").newest_first().await.unwrap();
-    assert_eq!(keys(&rest), ["/t/2", "/t/3"]);
 }
 
 #[tokio::test(start_paused = true)]

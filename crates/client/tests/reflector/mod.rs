@@ -297,29 +297,6 @@ async fn take_what_waits(has: &mut BTreeMap<String, String>, changes: &mut Subsc
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_linearizable_read_is_never_behind_a_write() {
-    let member = TestServer::of_cluster(1).await;
-    let network = member.other_network();
-    let client = network.client();
-    let copy = client.reflect(KeyRange::prefix("a")).start();
-    for n in 0..20 {
-        if n % 4 == 3 {
-            member.delete("a").await;
-            assert!(soon(copy.get_linearizable("a")).await.unwrap().is_none());
-        } else {
-            member.put("a", &n.to_string()).await;
-            let pair = soon(copy.get_linearizable("a")).await.unwrap().unwrap();
-            assert_eq!(text(&pair).1, n.to_string());
-        }
-    }
-    let error = copy.get_linearizable("b").await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::InvalidArgument);
-    network.disconnect();
-    let error = soon(copy.get_linearizable("a")).await.unwrap_err();
-    assert!(error.is_retryable(), "{error}");
-}
-
-#[tokio::test(start_paused = true)]
 async fn invalid_values_are_reported_and_replace_nothing() {
     let member = TestServer::of_cluster(1).await;
     member.put("a", "1").await;
@@ -345,8 +322,6 @@ async fn invalid_values_are_reported_and_replace_nothing() {
     assert_eq!(copy.invalid()[0].pair().value_str(), Some("nonsense again"));
     assert_eq!(copy.get("b").map(|entry| **entry), Some(2));
     assert_eq!((copy.len(), copy.status().invalid), (2, 1));
-    // A linearizable read must not return an outdated value.
-    assert_eq!(soon(copy.get_linearizable("b")).await.unwrap_err().kind(), ErrorKind::InvalidValue);
 
     member.delete("b").await;
     assert_eq!(next().await, [None]);
@@ -432,16 +407,11 @@ async fn an_outage_counts_from_the_last_sign_of_life() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_a_reflector_can_be_limited() {
+async fn the_status_says_why_a_reflector_is_not_ready() {
     let copy = Route::default().client().reflect(KeyRange::all()).start();
-    let begun = tokio::time::Instant::now();
-    let error = copy.ready().within(Duration::from_secs(30)).await.unwrap_err();
-    assert_eq!((error.kind(), begun.elapsed().as_secs()), (ErrorKind::DeadlineExceeded, 30));
-    assert!(format!("{error:#}").contains("cannot reach"), "{error}");
-    let member = TestServer::of_cluster(1).await;
-    let copy = member.client().reflect(KeyRange::all()).start();
-    copy.ready().within(Duration::from_secs(30)).await.unwrap();
-    assert!(copy.wait_for(Revision::MAX).within(Duration::from_secs(1)).await.is_err());
+    tokio::time::timeout(Duration::from_secs(30), copy.ready()).await.unwrap_err();
+    let error = copy.status().last_error.unwrap();
+    assert!(error.to_string().contains("cannot reach"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -62,7 +62,7 @@ async fn controllers_start_without_progress_notifications() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn controllers_start_although_a_write_fails() {
+async fn controllers_start_although_a_comparison_fails() {
     let server = TestServer::start().await;
     server.put("/jobs/a", "1").await;
     let proxy = Proxy::new(&server, &[]);
@@ -74,9 +74,9 @@ async fn controllers_start_although_a_write_fails() {
         // Waits for the next revision, which prevents progress notifications.
         tasks.spawn(other.lost());
         tokio::time::sleep(Duration::from_millis(500)).await;
-        proxy.refuse(&["/Txn", "/Range"]);
-        tokio::time::sleep(Duration::from_secs(1)).await;
         proxy.refuse(&["/Range"]);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        proxy.refuse(&[]);
     };
     let controller = proxy.client.json("/jobs/").controller().while_leading(&election);
     tokio::join!(first_run(controller), outage);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use stentor_client::{KeyRange, KeyValue, Reflector, Revision, Snapshot, Subscription};
 use tokio::task::JoinHandle;
 
@@ -84,8 +84,6 @@ async fn reflectors_match_the_store(binary: &Path) -> Result<()> {
     let end = fixture.put("/r/0", "end").await?;
     let pairs = within("a change", apply_changes(&snapshot, late, end)).await???;
     ensure!(pairs == listed(&fixture).await?, "after the last change");
-    let read = within("a read", copy.get_linearizable("/r/0")).await??.context("it is there")?;
-    ensure!(read.value() == "end", "{read:?}");
     Ok(())
 }
 
