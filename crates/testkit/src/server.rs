@@ -7,7 +7,6 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use stentor_client::{Client, ClientBuilder, IntoBytes, Revision};
 use stentor_mvcc::engine::memory::MemoryEngine;
-use stentor_mvcc::snapshot::{self, RestoreOptions};
 use stentor_node::{Disks, Environment, Workers};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
@@ -15,6 +14,7 @@ use stentor_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseRevokeRequest, PutRequest, ResponseHeader,
 };
 use stentor_server::Server;
+use stentor_state::snapshot::{self, RestoreOptions};
 use stentor_transport::MemoryPort;
 use tonic::transport::{Channel, Endpoint};
 

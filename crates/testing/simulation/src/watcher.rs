@@ -219,6 +219,8 @@ pub(crate) async fn run(
     } else {
         Client::builder(endpoints).connector(|endpoint: Endpoint| TcpStream::connect(endpoint.to_string()))
     };
+    // The operator may restore a backup of a cluster that this client has never reached.
+    let builder = builder.accept_replaced_cluster();
     let client = builder.seed(random.next()).metrics(world.lock().client_counters.clone()).build()?;
     for slot in 0..slots {
         tokio::spawn(follow(world.clone(), client.clone(), number, slot, random.fork()));

@@ -88,7 +88,7 @@ fn stored_formats_do_not_change_by_accident() {
         trailer.update(bytes);
         trailer.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
-    assert_eq!([sha256(&snapshot(&store)), sha256(&checkpoint)], ["e481c2271b88f329", "3db4d5d27e479403"]);
+    assert_eq!([sha256(&snapshot(&store)), sha256(&checkpoint)], ["b81a2ba3c9a5ebf0", "3db4d5d27e479403"]);
 }
 
 #[test]

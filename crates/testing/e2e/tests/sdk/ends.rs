@@ -111,7 +111,8 @@ async fn a_restore_ends_watches(binary: &Path) -> Result<()> {
     std::fs::remove_dir_all(fixture.server.data_dir())?;
     fixture.server.restart()?;
     let error = reader.end().await?;
-    ensure!(error.kind() == ErrorKind::HistoryReset, "{error}");
+    // etcd derives the id of its cluster from its flags, whereas a single Stentor draws a new one.
+    ensure!(matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::OtherCluster), "{error}");
     Ok(())
 }
 
