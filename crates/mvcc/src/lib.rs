@@ -39,6 +39,7 @@ pub mod engine; // Ordered bytes in RocksDB or in memory.
 pub mod history; // The changes in order, on disk.
 pub mod key_index; // The changes of each key, in memory.
 
+mod discarded; // What compaction has removed.
 mod read; // Views and ranges.
 mod write; // Groups of writes and transactions.
 
@@ -58,6 +59,7 @@ mod scrub;
 pub mod work;
 
 pub use attachments::{Attachments, LeaseId};
+pub use discarded::Coverage;
 pub use error::Error;
 pub use extension::{Extension, Published};
 pub use history::change::ChangeId;

@@ -15,9 +15,12 @@ pub(crate) const COMPACTION: &[u8] = b"compaction";
 pub(crate) const RESTORING: &[u8] = b"restoring";
 /// Present while history may have tombstones beyond the store's revision; see [`crate::store::unfinished`].
 pub(crate) const UNFINISHED: &[u8] = b"unfinished";
+/// The two records of [`crate::discarded::Discarded`].
+pub(crate) const DISCARDED: &[u8] = b"discarded";
+pub(crate) const DISCARDED_DELETES: &[u8] = b"discarded/deletes";
 
 /// The keys of all records that belong to the store, and not to an extension.
-pub(crate) const OWN: [&[u8]; 4] = [PROGRESS, COMPACTION, RESTORING, UNFINISHED];
+pub(crate) const OWN: [&[u8]; 6] = [PROGRESS, COMPACTION, RESTORING, UNFINISHED, DISCARDED, DISCARDED_DELETES];
 
 /// Returns whether a record in [`Family::Meta`] belongs to the store, and not to an extension.
 pub fn is_own(key: &[u8]) -> bool {

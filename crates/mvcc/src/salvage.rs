@@ -13,6 +13,7 @@ use prost::Message as _;
 use stentor_proto::Revision;
 use stentor_proto::storagepb::Progress;
 
+use crate::discarded::Discarded;
 use crate::engine::rocksdb::blob;
 use crate::engine::rocksdb::remains::{Gap, Remains};
 use crate::engine::{Batch, Durability, Engine, Family};
@@ -83,6 +84,8 @@ pub fn salvage<E: Extension>(
     progress.revision = revision.get();
     let mut batch = Batch::default();
     batch.put(Family::Meta, meta::PROGRESS, progress.encode_to_vec());
+    let compacted = Revision::new(compaction.revision).unwrap_or_default();
+    Discarded::unknown_below(revision.next(), compacted).save(&mut batch);
     engine.write(batch, Durability::Synced)?;
     Ok(survey.losses)
 }

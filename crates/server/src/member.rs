@@ -334,5 +334,6 @@ impl Probe for MemberProbe {
         self.node.measure();
         self.metrics.set_watchers(&self.hub.gauges());
         self.metrics.count_watching(&self.hub);
+        self.metrics.watch.delete_summary_bytes.set(self.node.view().delete_summary_bytes() as i64);
     }
 }

@@ -80,6 +80,7 @@ fn commit(revision: i64) -> Commit {
         revision: record.id.revision,
         records: [record].into(),
         compacted: None,
+        floor: Revision::ZERO,
         is_replacement: false,
         left_out: Vec::new(),
     }

@@ -52,9 +52,9 @@ pub(crate) enum Phase {
 
 /// The revisions that a watcher has yet to receive.
 pub(crate) struct Missed {
-    span: Span,
+    pub(crate) span: Span,
     options: Options,
-    from: Revision,
+    pub(crate) from: Revision,
     to: Revision,
     way: Way,
     phase: Phase,

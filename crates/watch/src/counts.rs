@@ -56,6 +56,7 @@ pub(crate) struct Totals {
     pub(crate) bytes: Counter,
     pub(crate) canceled_by_client: Counter,
     pub(crate) canceled_by_compaction: Counter,
+    pub(crate) survived_compaction: Counter,
     pub(crate) looked_up: Counter,
     pub(crate) scanned: Counter,
 }

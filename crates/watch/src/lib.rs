@@ -3,7 +3,7 @@
 //! A watcher is a key range, options and a *cursor*: the next revision it needs. No event is queued for it. A
 //! [`WatchStream`] encodes responses into an [`Outbox`] while that has room, so a client that stops reading costs only
 //! its cursors. Missed events are read again, from recent commits in memory or from history on disk. If compaction has
-//! removed them, the watcher is cancelled with the compacted revision.
+//! removed one, the watcher is cancelled with the compacted revision. A watcher that has missed nothing continues.
 //!
 //! To watch keys in your own program, use [`store::WatchableStore`]. The rest is for those who serve watches to others:
 //!
@@ -53,7 +53,7 @@ mod watcher;
 
 pub use counts::{Canceled, ChangesRead, Gauges, Sent};
 pub use history::{History, HistoryView};
-pub use hub::{Hub, HubOptions, Tip};
+pub use hub::{CompactedStart, Hub, HubOptions, Tip};
 pub use outbox::Outbox;
 pub use read::{Read, ReadDone};
 pub use source::{Feed, FeedItem, PermissionCheck, Source};

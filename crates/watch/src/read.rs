@@ -2,9 +2,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use prost::Message;
-use stentor_mvcc::{ChangeId, Error, Record};
-use stentor_proto::EtcdError;
+use stentor_mvcc::{ChangeId, Coverage, Error, Record};
 use stentor_proto::mvccpb::KeyValue;
+use stentor_proto::{EtcdError, Revision};
 
 use crate::catch_up::{Missed, Way};
 use crate::collections::span::Span;
@@ -39,6 +39,21 @@ pub(crate) enum Request {
     PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, positions: Vec<u32>, enough: usize },
 }
 
+impl Request {
+    /// Returns a result that makes the read needless: its revisions are compacted, but have no event for the watcher.
+    fn skip_compacted(&self, history: &dyn HistoryView) -> Option<Found> {
+        let (watcher, span, from) = match self {
+            Request::Changes { watcher, missed } => (*watcher, &missed.span, missed.from),
+            Request::Measure { measurement, span, .. } => (measurement.watcher, span, measurement.next.revision),
+            // These are about events that were found already.
+            Request::Excerpt(_) | Request::PrevKvs { .. } => return None,
+        };
+        let Err(ReadFailure::Compacted(compacted)) = ensure_kept(history, from) else { return None };
+        let coverage = history.coverage(&span.range(), from, usize::MAX);
+        (coverage == Coverage::Complete).then_some(Found::Unchanged { watcher, compacted })
+    }
+}
+
 /// The result of a [`Read`].
 #[must_use = "the stream waits for it"]
 pub struct ReadDone {
@@ -48,6 +63,7 @@ pub struct ReadDone {
 /// Data found by a [`Request`].
 pub(crate) enum Found {
     Changes { watcher: WatcherKey, result: Result<Option<(Arc<Chunk>, Way)>, ReadFailure> },
+    Unchanged { watcher: WatcherKey, compacted: Revision },
     Excerpt(Result<Excerpt, ReadFailure>),
     Measured { watcher: WatcherKey, result: Result<Measurement, ReadFailure> },
     PrevKvs { watcher: Option<WatcherKey>, chunk: Arc<Chunk>, result: Result<Vec<(ChangeId, PrevKv)>, ReadFailure> },
@@ -70,6 +86,9 @@ impl Read {
     /// Runs the read. Blocks while the disk does.
     pub fn run(self) -> ReadDone {
         let history = self.hub.history.view();
+        if let Some(found) = self.request.skip_compacted(&*history) {
+            return ReadDone { found };
+        }
         let is_quick = self.is_quick();
         let found = match self.request {
             Request::Changes { watcher, missed } => {

@@ -54,6 +54,7 @@ fn commits() -> Vec<Commit> {
             records: records.into(),
             revision: at(revision),
             compacted: None,
+            floor: Revision::ZERO,
             is_replacement: false,
             left_out: Vec::new(),
         }
@@ -132,6 +133,7 @@ fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) 
             records: Arc::new([]),
             revision: at(revision),
             compacted: compacted.map(at),
+            floor: Revision::ZERO,
             is_replacement: true,
             left_out: Vec::new(),
         },

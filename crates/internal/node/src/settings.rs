@@ -60,6 +60,8 @@ pub struct Settings {
     pub max_answer_bytes: u64,
     /// Memory for caches of key-value pairs, in bytes.
     pub cache_bytes: usize,
+    /// Memory for the summary of compacted deletes, in bytes. Only tests change it.
+    pub delete_summary_bytes: usize,
     /// Retention of history.
     pub auto_compaction: AutoCompaction,
     /// Limits for keeping compacted history; `None` to keep none.
@@ -179,6 +181,7 @@ mod tests {
                 max_request_bytes: 3 << 19,
                 max_answer_bytes: 512 << 20,
                 cache_bytes: 256 << 20,
+                delete_summary_bytes: 4 << 20,
                 auto_compaction: AutoCompaction::Off,
                 history_retention: None,
                 records_users: false,

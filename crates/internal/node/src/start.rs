@@ -16,6 +16,7 @@
 //!    - `checkpoints` flushes the store and saves the key index.
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
+//!    - `watchdog` ends the streams that require a leader if the driver or the applier hangs.
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
 //!    - `backpressure` adjusts the rate at which writes are admitted.
 //!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
@@ -288,6 +289,7 @@ impl Node {
             standing: watch::Sender::default(),
             removed: CancellationToken::new(),
             source: OnceLock::new(),
+            is_hung: watch::Sender::default(),
             lacks_source: watch::Sender::default(),
             backpressure: Backpressure::new(),
         });
@@ -370,6 +372,7 @@ impl Node {
             ("space-alarm", compactor.clone().lift_space_alarm(lessor.clone()).boxed()),
             ("leadership", leadership.clone().watch_changes(lessor.clone()).boxed()),
             ("stalls", leadership.clone().watch_stalls().boxed()),
+            ("watchdog", leadership.clone().run_watchdog().boxed()),
             ("peer-metrics", self.membership.clone().measure_others().boxed()),
             ("backpressure", backpressure::control(self.clone()).boxed()),
         ];
@@ -451,9 +454,11 @@ pub(crate) fn open_store(
     let durability = engine::Durability::Buffered;
     let max_txn_ops = settings.max_txn_ops;
     let cache_bytes = settings.cache_bytes;
+    let delete_summary_bytes = settings.delete_summary_bytes;
     let stop = environment.stop_opening.clone();
     let is_stopping = Arc::new(move || stop.is_cancelled());
-    let options = Options { durability, max_txn_ops, cache_bytes, is_stopping, ..Options::default() };
+    let options =
+        Options { durability, max_txn_ops, cache_bytes, delete_summary_bytes, is_stopping, ..Options::default() };
     Ok(Arc::new(Store::open_supporting(engine, options, settings.supported_version)?))
 }
 

@@ -27,6 +27,8 @@ pub(crate) struct LagTracker {
     disconnected_at: Option<Instant>,
     /// Time of the last question for the newest revision that the source has answered.
     answered_at: Option<Instant>,
+    /// The revision of a copy that is behind, and when it was first seen there.
+    stalled: Option<(Revision, Instant)>,
 }
 
 impl LagTracker {
@@ -56,9 +58,14 @@ impl LagTracker {
         self.answered_at.map_or(Duration::ZERO, |at| now - at)
     }
 
-    /// Returns for how long the source has been silent, or could not be watched.
-    pub(crate) fn outage(&self, now: Instant) -> Duration {
-        self.disconnected_at.map_or(Duration::ZERO, |at| now - at).max(self.silence(now))
+    /// Returns for how long the source has been silent or could not be watched, or for how long the copy has stayed at the
+    /// revision `copied` although it is behind. Call it regularly.
+    pub(crate) fn outage(&mut self, copied: Revision, now: Instant) -> Duration {
+        let is_behind = self.lag(copied, now).revisions > 0;
+        let unchanged = self.stalled.filter(|(revision, _)| *revision == copied);
+        self.stalled = is_behind.then(|| unchanged.unwrap_or((copied, now)));
+        let since = [self.disconnected_at, self.answered_at, self.stalled.map(|(_, since)| since)];
+        since.into_iter().flatten().min().map_or(Duration::ZERO, |since| now - since)
     }
 
     /// Returns the lag of a copy at the revision `copied`.
@@ -101,6 +108,17 @@ mod tests {
         assert_eq!(tracker.lag(revision(100_000), at(103_000)).time, Duration::from_secs(2));
         tracker.set_connected(true, at(103_000));
         assert_eq!(tracker.lag(revision(100_000), at(104_000)), Lag::default());
+    }
+
+    #[test]
+    fn a_copy_that_is_stuck_has_an_outage_and_a_slow_one_has_none() {
+        let mut tracker = LagTracker::default();
+        let start = Instant::now();
+        let revision = |number| Revision::new(number).unwrap();
+        tracker.saw(revision(9), revision(1), start);
+        let outages = [(1, 0), (2, 50), (2, 120), (3, 130), (9, 140), (9, 900)]
+            .map(|(copied, seconds)| tracker.outage(revision(copied), start + Duration::from_secs(seconds)).as_secs());
+        assert_eq!(outages, [0, 0, 70, 0, 0, 0]);
     }
 
     #[test]

@@ -38,8 +38,6 @@ pub struct Relay {
     progress: Arc<Progress>,
     /// Highest revision that a call has waited for.
     awaited: Progress,
-    /// Highest revision at which the source is known to be compacted.
-    source_compacted: Progress,
     lag: Mutex<LagTracker>,
     /// Observes the store for as long as the relay lives.
     _copied: Arc<CopiedBytes>,
@@ -84,7 +82,6 @@ impl Relay {
             status,
             progress,
             awaited: Progress::default(),
-            source_compacted: Progress::default(),
             metrics,
         });
         relay.node.local.set_source(Arc::<Relay>::downgrade(&relay));
@@ -156,7 +153,7 @@ impl Relay {
     }
 
     /// Returns the oldest revision at which the local store can be read. Its history is complete from the revision
-    /// after this one, so a watch that starts at this revision or below needs the source.
+    /// after this one, so a watch that starts at this revision or below may need the source.
     pub fn floor(&self) -> Revision {
         self.node.view().compacted().unwrap_or(Revision::ZERO)
     }
@@ -174,14 +171,8 @@ impl Relay {
         self.awaited.get()
     }
 
-    /// Returns the highest revision at which the source is known to be compacted.
-    pub(crate) fn source_compacted(&self) -> Revision {
-        self.source_compacted.get()
-    }
-
-    /// Applies a compaction of the source, so that reads and watches of older revisions fail here as they do there.
+    /// Applies a compaction of the source, so that reads of older revisions fail here as they do there.
     pub(crate) async fn source_was_compacted(&self, revision: Revision) {
-        self.source_compacted.raise(revision);
         if let Err(error) = self.compact(revision.min(self.revision())).await {
             tracing::warn!(%error, %revision, "history that the source has compacted remains readable here");
         }
@@ -223,8 +214,8 @@ impl Relay {
         let is_connected = self.status.borrow().is_connected;
         self.metrics.connected.set((is_connected && !self.is_source_silent()).into());
         // Reported under the lock, or an older verdict could replace a newer one.
-        let lag = self.lag.lock();
-        self.node.local.set_source_lost(lag.outage(Instant::now()) >= FAILOVER_TIME);
+        let mut lag = self.lag.lock();
+        self.node.local.set_source_lost(lag.outage(self.revision(), Instant::now()) >= FAILOVER_TIME);
     }
 
     pub(crate) fn saw_term(&self, term: u64) {

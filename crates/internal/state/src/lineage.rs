@@ -137,6 +137,7 @@ pub(crate) fn apply(group: &mut Group<'_>, entry: &BeginLineage) -> Result<Answe
         if let Some(unix_ms) = entry.bump_unix_ms {
             bump(group, unix_ms)?;
         }
+        group.break_history(group.compacted().unwrap_or_default());
         // The log may also have the entry of an earlier fork.
         if group.extension.fork.take_if(|fork| fork.id == entry.id).is_some() {
             group.delete_record(FORK_KEY);

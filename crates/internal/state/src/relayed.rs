@@ -41,7 +41,9 @@ pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<Answer, 
     }
     let newest = Revision::new(relayed.revision).ok_or_else(|| Error::bug("a relayed revision is negative"))?;
     group.copy_changes(&relayed.events, newest)?;
-    if relayed.compacted > 0 {
+    if let Some(listed) = Revision::new(relayed.compacted).filter(|listed| *listed > Revision::ZERO) {
+        // A list doesn't show what was deleted up to its revision.
+        group.break_history(listed.next());
         match group.compact(relayed.compacted) {
             // The entry was proposed twice.
             Ok(_) | Err(Error::Refused(EtcdError::Compacted)) => {}

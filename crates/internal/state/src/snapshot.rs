@@ -28,7 +28,7 @@ impl Store {
     /// Returns an error if the storage engine fails.
     pub fn member_snapshot(&self, server_version: &str) -> Result<(View, SnapshotReader), Error> {
         let view = self.view();
-        let snapshot = self.snapshot_with(server_version, &view, view.tables().records(Purpose::Member))?;
+        let snapshot = self.replica_snapshot(server_version, &view, view.tables().records(Purpose::Member))?;
         Ok((view, snapshot))
     }
 }

@@ -1,4 +1,5 @@
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use stentor_proto::{KeyInterval, Revision};
@@ -140,6 +141,24 @@ impl IndexView {
             }
         }
         None
+    }
+
+    /// Visits the keys of `range` that have changed since the start of `period`, in ascending order. Yields each with its last
+    /// change in the period, or `None` if it has changed only later. Below the compacted revision, the index keeps a key's
+    /// last change only if that is a put.
+    pub(crate) fn last_changes<'a>(
+        &'a self,
+        range: &KeyInterval,
+        period: Range<Revision>,
+    ) -> impl Iterator<Item = Option<(&'a [u8], KeyChange)>> + use<'a> {
+        let Range { start, end } = period;
+        let walk =
+            (!period.is_empty()).then(|| Walk::new(&self.root, range, Skip::OlderThan(start), Direction::Ascending));
+        let changed = walk.into_iter().flatten().filter(move |(_, entry)| entry.head.revision() >= start);
+        changed.map(move |(key, entry)| {
+            let last = entry.change_at(end.previous())?;
+            (last.id.revision >= start).then_some((key, last))
+        })
     }
 
     /// Returns the key at position `n` among all keys that exist at the newest revision, starting at 0. O(log n).

@@ -7,6 +7,7 @@ use stentor_proto::Revision;
 use super::list_cache::ListCache;
 use super::source::{Source, read_records};
 use crate::checksum::Sums;
+use crate::discarded::Discarded;
 use crate::engine::Engine;
 use crate::history::record_cache::RecordCache;
 use crate::key_index::IndexView;
@@ -25,6 +26,7 @@ pub(crate) struct PublishedState {
     pub(crate) compaction_finished: Revision,
     /// Revision up to which some of that space may have been reclaimed.
     pub(crate) compaction_begun: Revision,
+    pub(crate) discarded: Discarded,
     pub(crate) logical_bytes: u64,
     /// Size in bytes of records kept only for watches from the compacted revision. The next compaction removes them.
     pub(crate) retained_bytes: u64,

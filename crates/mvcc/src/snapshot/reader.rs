@@ -32,6 +32,8 @@ pub struct SnapshotReader {
     unread_bytes: u64,
     /// Logical size in bytes of the records in the snapshot so far.
     kept_bytes: u64,
+    /// The limit for the summary of compacted deletes, if the snapshot includes it.
+    summary_bytes: Option<usize>,
     progress: ProgressLog,
 }
 
@@ -77,8 +79,24 @@ impl<E: Extension> Store<E> {
             next: Some(Revision::ZERO.into()),
             unread_bytes: view.logical_bytes(),
             kept_bytes: 0,
+            summary_bytes: None,
             progress: ProgressLog::new("taking a snapshot", "bytes", view.logical_bytes()),
         })
+    }
+
+    /// Like [`Store::snapshot_with`], for a replica that continues this store's history. It includes the summary of compacted
+    /// deletes, so that watchers [can resume](View::coverage) there as they can here.
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails.
+    pub fn replica_snapshot(
+        &self,
+        server_version: &str,
+        view: &View,
+        records: Vec<(Vec<u8>, Vec<u8>)>,
+    ) -> Result<SnapshotReader, Error> {
+        let summary_bytes = Some(self.options.delete_summary_bytes);
+        Ok(SnapshotReader { summary_bytes, ..self.snapshot_with(server_version, view, records)? })
     }
 }
 
@@ -171,9 +189,16 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// Adds the record of the store's progress, which has the size of all that was kept.
+    /// Adds the last records. That of the store's progress has the size of all that was kept.
     fn end(&mut self) {
         let view = &self.view;
+        if let Some(max_bytes) = self.summary_bytes {
+            // The snapshot omits even the deletes whose space was not reclaimed yet.
+            let compacted = view.compacted().unwrap_or_default();
+            for (key, value) in view.state().discarded.extended(view.index(), compacted, max_bytes).records() {
+                self.encoder.entry(Family::Meta, key, &value);
+            }
+        }
         let sums = view.state().sums;
         let progress =
             meta::encode_progress(view.revision(), self.kept_bytes, view.applied(), view.latest_unix_ms(), sums);

@@ -11,6 +11,7 @@ use stentor_proto::storagepb::{Compaction, Progress, SnapshotHeader};
 use super::contents::{Entry, FrameReader};
 use super::{RestoreError, Trailer, damaged};
 use crate::checksum::Sums;
+use crate::discarded::Discarded;
 use crate::engine::{Batch, Durability, Engine, Family};
 use crate::store::index_checkpoint::{self, Header};
 use crate::store::runs::Sorter;
@@ -119,7 +120,7 @@ pub fn restore_with(
 struct Restorer<'a> {
     frames: FrameReader<&'a mut dyn Read>,
     action: &'a dyn Fn(&[u8]) -> RecordAction,
-    /// Records of the extension.
+    /// Records that are restored as they are.
     records: Batch,
     progress: Option<Progress>,
     compaction: Option<Compaction>,
@@ -149,6 +150,7 @@ impl Restorer<'_> {
                 }
                 (None, meta::PROGRESS) => self.progress = Some(decode(value)?),
                 (None, meta::COMPACTION) => self.compaction = Some(decode(value)?),
+                (None, meta::DISCARDED | meta::DISCARDED_DELETES) => self.records.put(Family::Meta, key, value),
                 (None, other) => match (self.action)(other) {
                     RecordAction::Restore if !meta::is_own(other) => self.records.put(Family::Meta, key, value),
                     RecordAction::Skip => {}
@@ -186,6 +188,10 @@ impl Restorer<'_> {
             history_sum: progress.history_sum,
         };
         index_checkpoint::save_sorted(engine, sorter, checkpoint)?;
+        if options.mark_compacted || bump > 0 {
+            // Watchers must not take the skipped revisions for ones without changes.
+            Discarded::unknown_below(checkpoint.revision, checkpoint.compacted).save(&mut batch);
+        }
         batch.put(Family::Meta, meta::PROGRESS, progress.encode_to_vec());
         if let Some(compaction) = compaction {
             batch.put(Family::Meta, meta::COMPACTION, compaction.encode_to_vec());

@@ -183,6 +183,10 @@ impl<E: Extension> Store<E> {
             self.renew_checkpoint(target);
             return self.compact_step(max_records);
         }
+        // Before anything is deleted. Batches survive a crash in their order, so no delete is ever forgotten.
+        if view.state().discarded.until != target {
+            self.summarize_deletes(&view, target)?;
+        }
         let end = ChangeId::from(target.min(compactor.held)).max(from);
         let mut pace =
             compactor.pace.unwrap_or(Pace { begun_at: self.history_cost(), revision: view.revision(), scanned: 0 });

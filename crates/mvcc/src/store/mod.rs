@@ -57,7 +57,7 @@ pub struct Store<E = ()> {
     /// [Cost](replay_cost) of the changes written or read from history. Indicates how much a checkpoint would save.
     history_cost: AtomicU64,
     evicted: EvictedBytes,
-    options: Options,
+    pub(crate) options: Options,
 }
 
 struct Writer {
@@ -346,6 +346,7 @@ impl<E: Extension> Store<E> {
             compacted,
             compaction_finished: base.compaction_finished,
             compaction_begun: base.compaction_begun,
+            discarded: base.discarded.with_floor(group.floor),
             logical_bytes,
             retained_bytes: base.retained_bytes,
             applied,
@@ -361,7 +362,14 @@ impl<E: Extension> Store<E> {
         // writer is still locked, which keeps the commits in order.
         if revision != base.revision || compacting {
             let left_out = group.large_deletes.into_iter().map(|delete| LeftOut(delete.keys)).collect();
-            self.notify(&Commit { records: records.into(), revision, compacted, is_replacement: false, left_out });
+            self.notify(&Commit {
+                records: records.into(),
+                revision,
+                compacted,
+                floor: group.floor,
+                is_replacement: false,
+                left_out,
+            });
         }
     }
 
@@ -434,6 +442,7 @@ impl<E: Extension> Store<E> {
             records: Arc::new([]),
             revision: view.revision(),
             compacted: view.compacted(),
+            floor: view.state().discarded.floor,
             is_replacement: true,
             left_out: Vec::new(),
         };
@@ -527,6 +536,11 @@ fn batch_of<E>(group: &mut Group<'_, E>, base: &PublishedState) -> Batch {
     if let Some(compacted) = group.compacted.filter(|_| group.compacted != base.compacted) {
         let compaction = meta::encode_compaction(compacted, base.compaction_finished, base.compaction_begun);
         batch.put(Family::Meta, meta::COMPACTION, compaction);
+    }
+    // A compacted store without this record would know nothing of its past.
+    let is_first_compaction = base.compacted.is_none() && group.compacted.is_some();
+    if is_first_compaction || group.floor != base.discarded.floor {
+        base.discarded.with_floor(group.floor).save(&mut batch);
     }
     // The log position shares the batch of the changes. Otherwise a crash between the two would make the log repeat or
     // skip entries.

@@ -16,6 +16,8 @@ pub struct Commit {
     pub revision: Revision,
     /// The compacted revision: history below it is gone.
     pub compacted: Option<Revision>,
+    /// The last [break in history](crate::Group::break_history). Below it, a revision without records may have had changes.
+    pub floor: Revision,
     /// True if the content of the store was replaced. The changes since the previous commit are then only in history.
     pub is_replacement: bool,
     /// Deletes that were [too large](crate::Options::tombstone_bytes) to keep their tombstones in memory. `records` lacks

@@ -11,6 +11,7 @@ use super::index_checkpoint::LastCheckpoint;
 use super::rebuild::{Rebuilt, Source};
 use super::scanned_sizes::ScannedSizes;
 use crate::checksum::Sums;
+use crate::discarded::Discarded;
 use crate::engine::{Engine, Family};
 use crate::history::record_cache::RecordCache;
 use crate::key_index::KeyIndex;
@@ -59,11 +60,14 @@ pub(crate) fn load<E: Extension>(
         return Err(Error::inconsistent(format!("history is compacted beyond the store's revision {revision}")));
     }
     let extension = E::load(&*engine)?;
+    let complete_from = compaction_finished.max(compaction_begun);
+    let discarded = Discarded::load(&*engine, complete_from, compacted.unwrap_or_default())?;
     let source = Source {
         engine: &*engine,
         revision,
         compacted,
-        complete_from: compaction_finished.max(compaction_begun),
+        summarized: discarded.until,
+        complete_from,
         logical_bytes,
         sums,
         has_lease: &|lease| extension.has_lease(lease),
@@ -77,6 +81,7 @@ pub(crate) fn load<E: Extension>(
         compacted,
         compaction_finished,
         compaction_begun,
+        discarded,
         logical_bytes,
         retained_bytes: 0,
         applied: meta::applied(progress),

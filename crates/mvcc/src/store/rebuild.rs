@@ -34,6 +34,8 @@ pub(super) struct Source<'a> {
     pub(super) engine: &'a dyn Engine,
     pub(super) revision: Revision,
     pub(super) compacted: Option<Revision>,
+    /// The index is compacted only up to here, since later deletes are not in the [summary](crate::discarded) yet.
+    pub(super) summarized: Revision,
     /// See [`View::complete_from`](crate::View::complete_from).
     pub(super) complete_from: Revision,
     pub(super) logical_bytes: u64,
@@ -153,7 +155,7 @@ impl Source<'_> {
                     "history has {newest}, beyond the store's revision {revision}"
                 )));
             }
-            let changes = self.compacted.map_or(&item.changes[..], |at| needed_changes(&item.changes, at));
+            let changes = needed_changes(&item.changes, self.summarized);
             if !changes.is_empty() {
                 let generation = item.live.map(|(generation, _)| generation);
                 builder.push(&item.key, changes, generation).map_err(|e| Error::inconsistent(e.to_string()))?;

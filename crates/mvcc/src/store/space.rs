@@ -5,7 +5,7 @@ use stentor_proto::Revision;
 
 use crate::engine::{Batch, Durability, Family};
 use crate::read::state::PublishedState;
-use crate::{ChangeId, Error, Extension, Store, meta};
+use crate::{ChangeId, Error, Extension, Store, View, meta};
 
 impl<E: Extension> Store<E> {
     /// Returns whether there are readers from before the last compaction.
@@ -13,6 +13,24 @@ impl<E: Extension> Store<E> {
         let mut writer = self.writer();
         writer.retired.retain(|epoch| epoch.strong_count() > 0);
         !writer.retired.is_empty()
+    }
+
+    /// Adds the deletes below `compacted` to the [summary](crate::discarded). The caller holds the compactor's lock, and has
+    /// taken `view` under it.
+    pub(crate) fn summarize_deletes(&self, view: &View, compacted: Revision) -> Result<(), Error> {
+        let extended = view.state().discarded.extended(view.index(), compacted, self.options.delete_summary_bytes);
+        let mut writer = self.writer();
+        let published = self.published();
+        let base = published.view.state();
+        // A group may have raised the floor meanwhile.
+        let discarded = extended.with_floor(base.discarded.floor);
+        let mut batch = Batch::default();
+        discarded.save_after(&base.discarded, &mut batch);
+        // As durable as a group. Otherwise a crash could keep an index checkpoint without these deletes, and lose this.
+        let durability = self.options.durability;
+        base.engine.write(batch, durability).map_err(|error| writer.fail(error, durability))?;
+        self.publish(PublishedState { discarded, ..PublishedState::clone(base) }, published.extension.clone());
+        Ok(())
     }
 
     /// Deletes changes that no read can need any more, each given with its size, and removes compacted versions of

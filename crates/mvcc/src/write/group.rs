@@ -68,6 +68,8 @@ pub struct Group<'a, E = ()> {
     /// The newest complete revision.
     pub(crate) revision: Revision,
     pub(crate) compacted: Option<Revision>,
+    /// See [`Group::break_history`].
+    pub(crate) floor: Revision,
     pub(crate) logical_bytes: u64,
     /// The changes of the group in order, except for those of `large_deletes`. Not written to the engine yet.
     pub(crate) records: Vec<Record>,
@@ -117,6 +119,7 @@ impl<E: Extension> Group<'_, E> {
             attachments: base.attachments.clone(),
             revision: base.revision,
             compacted: base.compacted,
+            floor: base.discarded.floor,
             logical_bytes: base.logical_bytes,
             records: Vec::new(),
             large_deletes: Vec::new(),
@@ -291,8 +294,15 @@ impl<E: Extension> Group<'_, E> {
         Ok(self.revision)
     }
 
-    /// Stores a record of the extension, in [`Family::Meta`]. The keys `progress`, `compaction`, `restoring` and
-    /// `unfinished` belong to the store.
+    /// Records that the revisions below `floor` may have had changes that this store doesn't know, because it was restored
+    /// or copied. Their [coverage](View::coverage) is then incomplete for every range, so watchers notice the break once they
+    /// are compacted.
+    pub fn break_history(&mut self, floor: Revision) {
+        self.floor = self.floor.max(floor);
+    }
+
+    /// Stores a record of the extension, in [`Family::Meta`]. Its key must not be one of the
+    /// [store's own](crate::is_own_record).
     pub fn put_record(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let key = key.into();
         debug_assert!(!meta::is_own(&key), "the record {key:?} belongs to the store");

@@ -129,7 +129,9 @@ fn a_compaction_leaves_a_usable_checkpoint_at_every_step() {
         drop(store);
         let store = open(&disk);
         let expected = Revision::new(if steps == 0 { 3 } else { 5 });
-        assert_eq!((store.index_checkpoint(), store.view().index().keys()), (expected, 1), "after {steps} steps");
+        // The deleted key stays in the index until the first step has added it to the summary.
+        let keys = if steps == 0 { 2 } else { 1 };
+        assert_eq!((store.index_checkpoint(), store.view().index().keys()), (expected, keys), "after {steps} steps");
     }
 }
 

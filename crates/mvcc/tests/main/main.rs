@@ -5,6 +5,7 @@
 mod application;
 mod checkpoints;
 mod checksums;
+mod coverage;
 mod failures;
 mod history;
 mod large_deletes;

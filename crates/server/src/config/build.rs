@@ -7,6 +7,7 @@ use std::time::Duration;
 use stentor_mvcc::history::Retention;
 use stentor_node::{AutoCompaction, Quota};
 use stentor_transport::{Keepalive, Url};
+use stentor_watch::CompactedStart;
 use tracing::level_filters::LevelFilter;
 
 use super::bootstrap::is_same_address;
@@ -71,6 +72,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         max_request_bytes: bounded(values, "max-request-bytes")?,
         max_answer_bytes: memory_size(values, "max-answer-bytes", memory::ANSWERS)? as u64,
         cache_bytes: memory_size(values, "cache-bytes", memory::CACHES)?,
+        delete_summary_bytes: stentor_mvcc::Options::default().delete_summary_bytes,
         auto_compaction: auto_compaction(values)?,
         history_retention: history_retention(values)?,
         records_users: audit.is_some(),
@@ -98,6 +100,10 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         peer_tls,
         listen_peer_urls,
         listens_for_peers: values.is_given("listen-peer-urls"),
+        compacted_start: match values.bool("watch-survives-compaction") {
+            true => CompactedStart::AcceptUnchanged,
+            false => CompactedStart::Cancel,
+        },
         learner_serves: values.bool("learner-serves"),
         initial_cluster_state: choice(
             values,

@@ -47,6 +47,7 @@ pub use snapshots::SnapshotConfig;
 
 use stentor_transport::tls_config::TlsConfig;
 use stentor_transport::{BrowserRules, Keepalive, Url};
+use stentor_watch::CompactedStart;
 use tracing::level_filters::LevelFilter;
 
 use args::Asked;
@@ -141,6 +142,8 @@ pub struct Config {
     pub listen_peer_urls: Vec<Url>,
     /// False if the peer URLs are only defaults: a single member then runs without them if the port is taken.
     pub listens_for_peers: bool,
+    /// Whether watchers that have missed nothing can start below the compacted revision.
+    pub compacted_start: CompactedStart,
     /// Lets a learner serve watches and serializable reads.
     pub learner_serves: bool,
     /// Determines whether a member without data creates a cluster or joins one.

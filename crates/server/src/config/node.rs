@@ -8,12 +8,13 @@ use super::Config;
 const WATCH_CACHE_BYTES_IN_MEMORY: usize = 4 << 20;
 
 impl Config {
-    /// Returns the memory limits of watchers.
+    /// Returns the settings of watchers.
     pub(crate) fn hub(&self) -> HubOptions {
         let bytes = WATCH_CACHE_BYTES_IN_MEMORY;
+        let options = HubOptions { compacted_start: self.compacted_start, ..HubOptions::default() };
         match self.node.is_in_memory {
-            true => HubOptions { recent_bytes: bytes, cache_bytes: bytes, ..HubOptions::default() },
-            false => HubOptions::default(),
+            true => HubOptions { recent_bytes: bytes, cache_bytes: bytes, ..options },
+            false => options,
         }
     }
 

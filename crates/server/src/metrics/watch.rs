@@ -28,6 +28,10 @@ pub struct WatchMetrics {
     pub canceled_by_client: Counter,
     /// Watchers cancelled because the history that they need was compacted.
     pub canceled_by_compaction: Counter,
+    /// Watchers that compaction has overtaken, and that have continued because they had missed nothing.
+    pub survived_compaction: Counter,
+    /// Memory of the summary of compacted deletes.
+    pub delete_summary_bytes: Gauge,
     /// Watchers behind for longer than `--slow-watcher-time`.
     pub slow_watchers: Gauge,
     /// Number of reads from history, each of up to 1 MiB or one revision, because the events were no longer in memory.
@@ -81,6 +85,14 @@ impl WatchMetrics {
             ),
             canceled_by_client: reason("client"),
             canceled_by_compaction: reason("compaction"),
+            survived_compaction: registry.add(
+                "stentor_watch_survived_compaction",
+                "Number of watchers that continued from a compacted revision, because they had missed nothing",
+            ),
+            delete_summary_bytes: registry.add(
+                "stentor_watch_delete_summary_bytes",
+                "Bytes of the summary of compacted deletes, which tells whether a watcher has missed one",
+            ),
             looked_up: way("lookup"),
             scanned: way("scan"),
             sent_bytes: registry.add("stentor_watch_sent_bytes", "Number of bytes of events sent to watchers"),
@@ -142,6 +154,7 @@ impl Metrics {
             (&metrics.sent_bytes, hub.sent().bytes),
             (&metrics.canceled_by_client, hub.canceled().by_client),
             (&metrics.canceled_by_compaction, hub.canceled().by_compaction),
+            (&metrics.survived_compaction, hub.survived_compaction()),
             (&metrics.looked_up, hub.changes_read().looked_up),
             (&metrics.scanned, hub.changes_read().scanned),
         ] {

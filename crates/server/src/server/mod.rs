@@ -328,8 +328,9 @@ impl Threads {
     fn block_on(self, work: BoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
         let workers = self.workers.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            // Tasks may block on the disk, so there is one more thread.
-            .worker_threads(workers + 1)
+            // Tasks may block on the disk, so there is one more thread. If both the log and the store hang, a third one must
+            // be left to tell the clients.
+            .worker_threads((workers + 1).max(3))
             .enable_all()
             .thread_name("serve")
             .build()?;

@@ -78,9 +78,6 @@ async fn an_expired_token_starts_nothing_on_open_streams() {
     assert!(!watching.unchecked_response().await.canceled);
 
     sleep(Duration::from_secs(61)).await;
-    watching.create(key("b"));
-    let refusal = watching.unchecked_response().await;
-    assert!(refusal.canceled && refusal.cancel_reason.ends_with(EtcdError::InvalidAuthToken.text()), "{refusal:?}");
     renew.send(LeaseKeepAliveRequest { id }).unwrap();
     assert_eq!(renewed.message().await.unwrap_err().message(), EtcdError::InvalidAuthToken.text());
     // The earlier watcher continues for as long as its permission does.
@@ -89,6 +86,9 @@ async fn an_expired_token_starts_nothing_on_open_streams() {
     assert_eq!(watching.unchecked_response().await.events.len(), 1);
     revoke(&server, &root).await;
     assert!(watching.unchecked_response().await.cancel_reason.ends_with(EtcdError::PermissionDenied.text()));
+    // etcd's Go client gives a refused watcher up, but logs in again for a new stream.
+    watching.create(key("b"));
+    assert_eq!(watching.next().await.unwrap_err().code(), tonic::Code::Unavailable);
 }
 
 #[tokio::test(start_paused = true)]

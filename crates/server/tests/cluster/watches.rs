@@ -1,10 +1,14 @@
-//! Watches on members that are behind.
+//! Watches on members that are behind, new, or hang.
+
+use std::sync::mpsc;
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
-use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, WatchCreateRequest};
 
-use crate::harness::until;
+use super::leader::ask;
+use crate::harness::{TIMEOUT, until};
 use crate::watch::client::{self, Watching};
 
 fn from(start_revision: i64) -> WatchCreateRequest {
@@ -72,4 +76,72 @@ async fn a_future_watch_receives_no_old_events_from_a_received_store() {
     }
     watching.until_revision(id, last).await;
     assert_eq!(watching.revisions(id), (200..=210).collect::<Vec<_>>());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_member_knows_which_watchers_have_missed_nothing() {
+    let mut cluster = TestCluster::start(1, &[]).await;
+    let first = cluster.put(1, "gone", "v").await.unwrap();
+    cluster.kv(1).delete_range(DeleteRangeRequest { key: "gone".into(), ..Default::default() }).await.unwrap();
+    let revision = cluster.put(1, "k", "v").await.unwrap();
+    cluster.kv(1).compact(CompactionRequest { revision, physical: true }).await.unwrap();
+    let new = cluster.add_and_join(false).await.unwrap();
+    cluster.until_caught_up(new, 1).await;
+    assert!(cluster.member(new).node.leadership.log_start() > 0, "the member must have received a store");
+
+    let mut watching = Watching::open(cluster.channel(new)).await;
+    let quiet = watching.watch(from(first)).await;
+    assert_eq!(watching.events(1).await, [(quiet, revision)]);
+    let missed = watching.watch(client::from(first, client::key("gone"))).await;
+    assert_eq!(watching.until_compacted(missed).await, revision);
+    assert_eq!(cluster.scrape(new, "stentor_watch_survived_compaction_total").await, Some(1.0));
+    assert_eq!(cluster.scrape(new, r#"stentor_watch_canceled_total{reason="compaction"}"#).await, Some(1.0));
+}
+
+/// Checks that a follower ends its watches while a part of it hangs, and serves them again afterwards. `hang` blocks that
+/// part, and returns what releases it.
+async fn ends_watches_while<F: FnOnce()>(hang: impl FnOnce(&TestCluster, usize) -> F) {
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let hung = leader % 3 + 1;
+    cluster.get(hung, "k").await.unwrap();
+    let mut watching = Watching::open_with(cluster.channel(hung), ask).await.unwrap();
+    watching.watch(from(0)).await;
+    let release = hang(&cluster, hung);
+    cluster.put(leader, "other", "v").await.unwrap();
+    assert_eq!(watching.next().await.unwrap_err().message(), EtcdError::NoLeader.text());
+    let missed = cluster.put(leader, "k", "v").await.unwrap();
+    assert!(Watching::open_with(cluster.channel(hung), ask).await.is_err());
+
+    release();
+    until(|| cluster.member(hung).node.leadership.watch().has_leader()).await;
+    let mut watching = Watching::open_with(cluster.channel(hung), ask).await.unwrap();
+    let id = watching.watch(from(missed)).await;
+    watching.until_revision(id, missed).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_member_whose_log_hangs_ends_the_watches_that_require_a_leader() {
+    ends_watches_while(|cluster, member| {
+        let stall = cluster.stall(member).clone();
+        stall.set(true);
+        move || stall.set(false)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_member_whose_store_hangs_ends_the_watches_that_require_a_leader() {
+    ends_watches_while(|cluster, member| {
+        let store = cluster.member(member).node.store().clone();
+        let (gate, waiting) = mpsc::sync_channel(0);
+        // The applier waits for this write, which lasts from the first message to the second.
+        let write = std::thread::spawn(move || store.write(|_| Ok([(); 2].map(|()| waiting.recv_timeout(TIMEOUT)))));
+        gate.send(()).unwrap();
+        move || {
+            gate.send(()).unwrap();
+            assert!(write.join().unwrap().is_ok());
+        }
+    })
+    .await;
 }

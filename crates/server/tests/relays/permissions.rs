@@ -138,6 +138,9 @@ async fn enabling_authentication_ends_anonymous_watchers() {
     permissions_are_checked().await;
     let root = log_in(pair.source.channel(), "root").await;
     KvClient::with_interceptor(pair.source.channel(), root).put(put("a", "secret")).await.unwrap();
+    assert!(watching.next().await.unwrap_err().message().contains("log in again"));
+    let mut watching = Watching::open(pair.relay.channel()).await;
+    watching.create(key("a"));
     assert!(watching.response().await.cancel_reason.ends_with(EtcdError::UserEmpty.text()));
     refused(pair.relay.kv().range(serializable("a")).await, EtcdError::UserEmpty);
 }

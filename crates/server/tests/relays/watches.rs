@@ -173,3 +173,31 @@ async fn a_slow_watcher_gets_events_from_the_source_after_the_copy_was_compacted
     watching.events(1).await;
     assert_eq!(watching.revisions(id), written);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_quiet_watcher_resumes_without_the_source_if_the_copy_has_seen_its_whole_range() {
+    let source = Pair::source().await;
+    let mut writer = Writer::new(&source);
+    writer.put("a/gone", "").await;
+    let (listed, _) = writer.delete("a/gone", "").await;
+    writer.compact(listed).await;
+    let pair = Pair::relay_prefix(source, "a/", |client| client).await;
+    let outside = writer.put("b", "").await;
+    writer.bulk("a/busy", 3, 1).await;
+    pair.caught_up().await;
+    pair.copy.compact(pair.copy.revision()).await.unwrap();
+    let mut watching = Watching::open(pair.relay.channel()).await;
+
+    pair.link.set(Mode::Down);
+    let quiet = watching.watch(from(listed + 1, key("a/quiet"))).await;
+    assert_eq!(watching.settle().await, pair.source.revision());
+    pair.link.heal();
+
+    // The copy has seen neither of these changes.
+    for (revision, request) in [(listed, key("a/gone")), (outside, range("a/x", "c"))] {
+        let id = watching.watch(from(revision, request)).await;
+        assert_eq!(watching.events(1).await, [(id, revision)]);
+    }
+    let next = writer.put("a/quiet", "").await;
+    assert_eq!(watching.events(1).await, [(quiet, next)]);
+}

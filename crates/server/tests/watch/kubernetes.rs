@@ -6,7 +6,7 @@ use stentor_checks::ledger::{NOBODY, is_put};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, WatchCreateRequest, WatchResponse};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::client::{Watching, from, key, range, with_notes, with_prev_kv};
 use super::writes::{Writer, put_of};
@@ -90,16 +90,16 @@ async fn frequent_progress_requests_are_all_answered() {
     assert_eq!(cache.seen(id).events.len(), 26);
 }
 
-/// The list is up to date, so no progress is reported until the next revision.
+/// The list is up to date, so the cache learns the revision that it has, and would resume where it has started.
 #[tokio::test(start_paused = true)]
 async fn progress_after_a_list_has_a_usable_revision() {
     let server = TestMember::start(&[NO_TICKS]).await;
     let listed = list(&server).await;
     let mut cache = cache(&server).await;
     cache.watch(pods(listed + 1)).await;
-    (0..3).for_each(|_| cache.progress());
-    assert!(timeout(Duration::from_secs(3), cache.next()).await.is_err());
+    assert_eq!(cache.settle().await, listed);
     let next = server.put("/registry/leases/node", "v").await;
+    cache.progress();
     let told = cache.response().await;
     assert!(is_progress(&told) && told.header.unwrap().revision == next);
 }

@@ -82,7 +82,7 @@ async fn progress_requests_wait_for_future_watchers() {
     let server = TestMember::start(&[NO_TICKS]).await;
     let mut watching = Watching::open(server.channel()).await;
     let now = server.put("a", "v").await;
-    watching.watch(with_notes(from(now + 3, key("quiet")))).await;
+    watching.watch(with_notes(from(now + 4, key("quiet")))).await;
     watching.watch(key("quiet")).await;
     watching.progress();
     for revision in now + 1..now + 3 {
@@ -217,4 +217,14 @@ async fn progress_requests_are_answered_under_load() {
     }
     writers.iter().for_each(tokio::task::JoinHandle::abort);
     assert!(most < 2_000, "{most} writes were made before an answer");
+}
+
+/// Clients such as TiDB's PD use the request as a heartbeat.
+#[tokio::test(start_paused = true)]
+async fn a_watcher_at_the_next_revision_does_not_delay_progress() {
+    let server = TestMember::start(&[]).await;
+    let listed = server.put("a", "1").await;
+    let mut watching = Watching::open(server.channel()).await;
+    watching.watch(from(listed + 1, key("a"))).await;
+    assert_eq!(watching.settle().await, listed);
 }

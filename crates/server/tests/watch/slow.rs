@@ -48,6 +48,20 @@ async fn a_paused_reader_receives_everything_and_delays_nobody() {
     assert_eq!(seen.events, seen.owed(&history(&server, 1).await));
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_idle_watcher_outlasts_the_compaction_of_its_stalled_stream() {
+    let server = TestMember::start(&[]).await;
+    let mut stalled = Watching::open(server.channel()).await;
+    let (busy, idle) = (stalled.watch(key("busy")).await, stalled.watch(key("idle")).await);
+    let mut writer = Writer::new(&server);
+    let last = writer.bulk("busy", 2_000, 10_000).await;
+    writer.compact(last).await;
+    assert_eq!(stalled.until_compacted(busy).await, last);
+    let next = writer.put("idle", "v").await;
+    stalled.settle().await;
+    assert_eq!(stalled.revisions(idle), [next]);
+}
+
 /// Runs a test with one thread for serving and one thread for reading history.
 fn with_one_reader(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();

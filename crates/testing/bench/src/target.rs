@@ -5,15 +5,19 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use prost::Message;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::Mode;
 use stentor_harness::process::{Processes, Server};
 use stentor_harness::programs::Version;
-use stentor_proto::etcdserverpb::{StatusRequest, StatusResponse};
+use stentor_proto::etcdserverpb::{MemberAddRequest, MemberRemoveRequest, StatusRequest, StatusResponse};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
 use crate::database::Database;
+use crate::load::TIMEOUT;
 use crate::load::connection::{Call, Endpoint};
 use crate::load::users::Administrator;
 
@@ -152,6 +156,50 @@ impl Target {
             }
         }
         bail!("the cluster has no leader")
+    }
+
+    /// Changes the membership. A server refuses that until its members have been in sync for a while.
+    pub(crate) async fn change_members<R: Message + Default>(&self, method: &str, request: impl Message) -> Result<R> {
+        let call = Call::connect(self.endpoint(), method).await?;
+        let start = Instant::now();
+        loop {
+            match call.send(&request).await {
+                Err(_) if start.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(100)).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Restarts the members of a cluster one by one, and then replaces a follower by a new member without data.
+    pub(crate) async fn roll(&mut self) -> Result<()> {
+        for server in &mut self.servers {
+            server.stop().await?;
+            server.restart()?;
+        }
+        self.lead_first().await?;
+        let status = Call::connect(&self.endpoints[1], "Maintenance/Status").await?;
+        let status: StatusResponse = status.send(&StatusRequest::default()).await?;
+        let id = status.header.context("no header")?.member_id;
+        self.change_members::<()>("Cluster/MemberRemove", MemberRemoveRequest { id }).await?;
+        let server = &mut self.servers[1];
+        server.kill();
+        server.set_data_dir(server.path("replaced"));
+        server.set_variable("ETCD_INITIAL_CLUSTER_STATE", Some("existing"));
+        let peer_ur_ls = vec![server.peer.as_ref().context("no peer URL")?.url.clone()];
+        self.change_members::<()>("Cluster/MemberAdd", MemberAddRequest { peer_ur_ls, is_learner: false }).await?;
+        self.servers[1].restart()
+    }
+
+    /// Returns the highest value of any series of a metric on any member.
+    pub(crate) async fn metric(&self, name: &str) -> Result<f64> {
+        let mut text = String::new();
+        for endpoint in &self.endpoints {
+            let mut socket = TcpStream::connect(endpoint.address).await?;
+            socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
+            socket.read_to_string(&mut text).await?;
+        }
+        let values = text.lines().filter_map(|line| line.strip_prefix(name)?.rsplit(' ').next()?.parse().ok());
+        values.reduce(f64::max).with_context(|| format!("there is no metric {name}"))
     }
 
     /// Returns the first member.

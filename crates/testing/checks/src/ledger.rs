@@ -81,23 +81,35 @@ impl Seen {
 
     /// Returns whether a change matches the range and the filters of this watcher.
     fn selects(&self, key: &[u8], is_put: bool) -> bool {
+        self.contains(key) && !self.request.filters.contains(&i32::from(!is_put))
+    }
+
+    /// Returns whether a compaction has cancelled this watcher, although its range had no change that it was yet to pass.
+    pub fn is_canceled_needlessly(&self, log: &Log) -> bool {
+        let Some(cancel) = self.cancel.as_ref().filter(|cancel| cancel.compact_revision != 0) else { return false };
+        let compacted = self.next()..cancel.compact_revision;
+        let mut missed = log.changes.iter().filter(|change| compacted.contains(&change.revision));
+        // A start at the first revision is always cancelled.
+        self.next() > 1 && !missed.any(|change| self.contains(change.key.as_bytes()))
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
         let least: &[u8] = if self.request.key.is_empty() { &[0] } else { &self.request.key };
-        let inside = match &self.request.range_end[..] {
+        match &self.request.range_end[..] {
             [] => key == least,
             [0] => key >= least,
             end => key >= least && key < end,
-        };
-        inside && !self.request.filters.contains(&i32::from(!is_put))
+        }
     }
 
     fn selects_event(&self, event: &Event) -> bool {
         event.kv.as_ref().is_some_and(|kv| self.selects(&kv.key, is_put(event)))
     }
 
-    /// Checks that a progress notification is neither below a delivered event nor below the start.
-    fn note(&mut self, revision: i64) -> Result<(), String> {
+    /// Checks that a progress notification is neither below a delivered event nor below `least`.
+    fn note(&mut self, revision: i64, least: i64) -> Result<(), String> {
         ensure!(revision >= self.last(), "progress at {revision} after an event at {}", self.last());
-        ensure!(revision >= self.least_progress, "progress at {revision}, below the start at {}", self.least_progress);
+        ensure!(revision >= least, "progress at {revision}, below the start at {least}");
         self.noted = self.noted.max(revision);
         Ok(())
     }
@@ -244,7 +256,8 @@ impl Ledger {
         }
         if id == NOBODY && !has_events && !response.canceled {
             let mut live = self.watchers.values_mut().filter(|seen| seen.cancel.is_none());
-            return live.try_for_each(|seen| seen.note(header));
+            // The response to a request may report the revision just before the start.
+            return live.try_for_each(|seen| seen.note(header, seen.next() - 1));
         }
         // The client's request is answered even if the server has cancelled the watcher before.
         let confirms = response.canceled && response.compact_revision == 0 && response.cancel_reason.is_empty();
@@ -260,7 +273,7 @@ impl Ledger {
             seen.take(response, header)
         } else {
             ensure!(seen.request.progress_notify, "unexpected progress notification for watcher {id}");
-            seen.note(header)
+            seen.note(header, seen.least_progress)
         }
     }
 

@@ -9,10 +9,12 @@ use std::time::Duration;
 use stentor_checks::random::Random;
 use stentor_harness::in_process::Disks;
 use stentor_journal::Database;
+use stentor_mvcc::View;
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_node::journal::JournalError;
 use stentor_node::{Damage, Dialer, Environment, Halt, Node, PeerIo, Storage, Target, Workers};
 use stentor_proto::storagepb::Identity;
+use stentor_proto::{KeyInterval, Revision};
 use stentor_server::ErrorKind;
 use stentor_server::config::Config;
 use stentor_server::instance::Instance;
@@ -136,7 +138,7 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     let (disks, config, environment, damage, starts) = {
         let state = world.lock();
         let host = &state.hosts[number];
-        let config = match database {
+        let mut config = match database {
             Some(database) => journal_config(number, database, state.settings, host.forces_new_cluster)?,
             None => {
                 // To create a cluster, `auto` needs real sockets.
@@ -144,6 +146,11 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
                 raft_config(number, role, Settings { uses_auto, ..state.settings }, host.forces_new_cluster)?
             }
         };
+        if state.settings.has_tight_compaction {
+            config.node.delete_summary_bytes = 60;
+            config.node.compaction_batch_limit = 3;
+            config.node.compaction_sleep_interval = Duration::from_millis(200);
+        }
         (
             host.disks.clone(),
             config,
@@ -194,6 +201,9 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
             state.check_damage(number, "is repaired");
         }
         state.trace_event(now(), format_args!("m{number} starts at {:?}", node.view().applied()));
+        state.reached.merged_deletes += u64::from(has_merged_deletes(&node.view()));
+        state.reached.interrupted_compactions +=
+            u64::from(node.store().compaction_finished() < node.view().complete_from());
         state.count_metrics(number, Some(server.metrics.clone()));
         let host = &mut state.hosts[number];
         host.node = Arc::downgrade(node);
@@ -251,6 +261,12 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     disks.close();
     world.lock().hosts[number].node = Weak::new();
     Ok(exit)
+}
+
+/// Returns whether a key that is never written counts as deleted, unlike one that is far from all others.
+fn has_merged_deletes(view: &View) -> bool {
+    let coverage = |key| view.coverage(&KeyInterval::key(key), Revision::FIRST.next(), usize::MAX);
+    coverage("/a/1/unused") != coverage("unused")
 }
 
 /// Waits until the journal doesn't continue what the member has applied.

@@ -150,6 +150,12 @@ reached! {
     /// Streams abandoned on a connection that pings had found dead.
     half_open,
     compacted,
+    /// Watchers that continued below the compacted revision.
+    survived_compaction,
+    /// Members that started with merged keys in their summary of deletes.
+    merged_deletes,
+    /// Members that started with the space of a compaction partly reclaimed.
+    interrupted_compactions,
     history_resets,
     unavailable,
     given_up,

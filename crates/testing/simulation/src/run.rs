@@ -170,6 +170,7 @@ impl Run {
                 snapshot_count: if keeps_short_log { random.between(5, 40) } else { 10_000 },
                 catch_up_entries: if keeps_short_log { random.between(1, 40) } else { 5_000 },
                 strict: !random.one_in(3),
+                has_tight_compaction: seed.is_multiple_of(2),
                 token: 0,
                 uses_auto: is_cluster && random.one_in(2),
                 max_clock_error_ms: random.pick(&CLOCK_ERRORS_MS).copied().unwrap_or_default(),

@@ -68,7 +68,8 @@ impl WatchOptions {
         let back = random.below(30) as i64;
         let start = match random.below(5) {
             0 | 1 => Start::Now,
-            2 => Start::From((current - back).max(compacted).max(1)),
+            // Only watchers that have missed nothing may start below the compacted revision.
+            2 => Start::From((current - back).max(compacted - back / 4).max(1)),
             // Includes compacted and future revisions.
             3 => Start::From((current + 20 - back * 2).max(1)),
             _ => Start::After((current - back).max(compacted).max(1)),

@@ -77,6 +77,8 @@ pub(crate) struct Settings {
     pub(crate) members: usize,
     pub(crate) snapshot_count: u64,
     pub(crate) catch_up_entries: u64,
+    /// Makes members merge their compacted deletes, and reclaim space so slowly that crashes interrupt it.
+    pub(crate) has_tight_compaction: bool,
     /// Distinguishes clusters with the same members.
     pub(crate) token: u64,
     /// Refuse membership changes that endanger the quorum.
@@ -343,6 +345,7 @@ impl WorldState {
             return;
         };
         self.reached.changes_looked_up += client_counters.watch.looked_up.get();
+        self.reached.survived_compaction += client_counters.watch.survived_compaction.get();
         self.reached.changes_scanned += client_counters.watch.scanned.get();
         self.reached.relay_source_watches += client_counters.relay.source_watches.get();
         self.reached.comparisons += client_counters.node.corruption.equal.get();

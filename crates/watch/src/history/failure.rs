@@ -11,12 +11,18 @@ use crate::integrity::InternalError;
 pub(crate) enum ReadFailure {
     /// Compaction at this revision has removed the event.
     Compacted(Revision),
-    /// Reading failed, with this message.
+    /// The disk or the system has failed, but the data may be intact.
+    Unavailable,
+    /// Reading failed for good, with this message.
     Failed(String),
 }
 
 impl From<Error> for ReadFailure {
     fn from(error: Error) -> ReadFailure {
+        if matches!(error, Error::Engine(_)) && !error.is_damage() {
+            tracing::warn!(%error, "can't read history for a watcher: ending its stream, so that it resumes");
+            return ReadFailure::Unavailable;
+        }
         ReadFailure::Failed(error.to_string())
     }
 }

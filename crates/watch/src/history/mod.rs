@@ -11,7 +11,7 @@ pub(crate) mod recent;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use stentor_mvcc::{ChangeId, Error, Extension, Record, Store, View};
+use stentor_mvcc::{ChangeId, Coverage, Error, Extension, Record, Store, View};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
 
@@ -28,6 +28,14 @@ pub trait HistoryView: Send {
 
     /// Returns the compacted revision: history below it is gone.
     fn compacted(&self) -> Option<Revision>;
+
+    /// Returns whether history has every change of `range` from revision `from` on, which is at or below the compacted
+    /// revision. Must not block, and must take a time in proportion to `limit` at most.
+    ///
+    /// By default it may not, so compaction cancels every watcher that it overtakes.
+    fn coverage(&self, _range: &KeyInterval, _from: Revision, _limit: usize) -> Coverage {
+        Coverage::Incomplete
+    }
 
     /// Passes the changes from `from` to the end of revision `to` to `take`, in order, until `take` breaks.
     ///
@@ -93,6 +101,10 @@ impl HistoryView for View {
 
     fn compacted(&self) -> Option<Revision> {
         View::compacted(self)
+    }
+
+    fn coverage(&self, range: &KeyInterval, from: Revision, limit: usize) -> Coverage {
+        View::coverage(self, range, from, limit)
     }
 
     fn changes(

@@ -46,13 +46,14 @@ impl Recent {
     }
 
     /// Adds a commit. If it doesn't follow the previous one, because a snapshot has replaced the store, all earlier
-    /// commits are dropped. A partial commit is dropped as well.
+    /// commits are dropped. A partial commit is dropped as well, and so is one with a break in history.
     pub(crate) fn push(&mut self, commit: &Commit) -> Continuity {
         let first = commit.records.first().map_or(commit.revision.next(), |r| r.id.revision);
         let before = self.newest;
         // Revisions without changes are no gap.
         let first = if commit.is_replacement { first } else { first.min(before.next()) };
-        let first = if commit.left_out.is_empty() { first } else { commit.revision.next() };
+        let is_whole = commit.left_out.is_empty() && commit.floor <= before.next();
+        let first = if is_whole { first } else { commit.revision.next() };
         let follows = if first == before.next() { Continuity::Directly } else { Continuity::AfterGap(before) };
         if follows != Continuity::Directly {
             self.forget_up_to(first.previous());

@@ -31,7 +31,16 @@ const LARGE_BYTES: usize = 32 << 10;
 /// there are too many readers for the cache.
 const MIN_CHUNK_BYTES: usize = 32 << 10;
 
-/// Memory limits of a [`Hub`].
+/// What happens to a watcher that asks to start below the compacted revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CompactedStart {
+    /// It is cancelled only if compaction may have discarded a change of its range.
+    AcceptUnchanged,
+    /// It is always cancelled, as in etcd.
+    Cancel,
+}
+
+/// Settings of a [`Hub`].
 #[derive(Clone, Debug)]
 pub struct HubOptions {
     /// Bytes of recent commits kept in memory.
@@ -45,12 +54,20 @@ pub struct HubOptions {
     /// Maximum total size in bytes of watched ranges that are longer than 1 KiB each. Watches beyond it are refused
     /// with "too many requests".
     pub range_bytes: usize,
+    /// Whether watchers that have missed nothing can start below the compacted revision. By default they can.
+    pub compacted_start: CompactedStart,
 }
 
 impl Default for HubOptions {
     /// 8 MiB of recent commits, a 16 MiB cache, reads of 1 MiB, and 64 MiB of long ranges.
     fn default() -> HubOptions {
-        HubOptions { recent_bytes: 8 << 20, cache_bytes: 16 << 20, chunk_bytes: 1 << 20, range_bytes: 64 << 20 }
+        HubOptions {
+            recent_bytes: 8 << 20,
+            cache_bytes: 16 << 20,
+            chunk_bytes: 1 << 20,
+            range_bytes: 64 << 20,
+            compacted_start: CompactedStart::AcceptUnchanged,
+        }
     }
 }
 
@@ -90,7 +107,7 @@ pub struct Hub {
     pub(crate) totals: Totals,
     /// Total size of the long ranges being watched.
     range_bytes: AtomicUsize,
-    options: HubOptions,
+    pub(crate) options: HubOptions,
 }
 
 impl Hub {
@@ -158,6 +175,11 @@ impl Hub {
             by_client: self.totals.canceled_by_client.get(),
             by_compaction: self.totals.canceled_by_compaction.get(),
         }
+    }
+
+    /// Returns how often a watcher has continued although compaction had overtaken it, because it had missed nothing.
+    pub fn survived_compaction(&self) -> u64 {
+        self.totals.survived_compaction.get()
     }
 
     /// Returns the number of changes that were read from history for unsynced watchers.
@@ -388,10 +410,10 @@ impl Observer for Hub {
         if let Continuity::AfterGap(last) = follows {
             self.chunks.clear();
             let unix_ms = commit.records.first().map_or(0, |record| record.time_unix_ms);
-            // After a large delete, other streams have no need of its history, so a compaction can't cancel their watchers.
+            // After a large delete, other streams have no need of its history.
             let mut concerned = Vec::new();
             self.matching(commit.left_out.iter().flat_map(LeftOut::keys), &mut concerned);
-            let is_unknown = commit.left_out.is_empty() || self.filter.is_damaged();
+            let is_unknown = commit.left_out.is_empty() || commit.floor > last.next() || self.filter.is_damaged();
             for stream in all().filter(|stream| is_unknown || concerned.binary_search(&stream.id).is_ok()) {
                 stream.inbox.notify_all(last.next(), commit.revision, unix_ms);
             }
@@ -474,7 +496,7 @@ mod tests {
             }
         }
         let notes: Vec<_> = notes.iter().map(|note| (note.watch_id, note.header.unwrap().revision)).collect();
-        assert_eq!(notes, [(-1, 6)]);
+        assert_eq!(notes, [(-1, 5)]);
     }
 
     #[test]

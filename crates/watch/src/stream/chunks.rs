@@ -76,8 +76,12 @@ impl Chunks {
 
     /// Returns a complete chunk with the records of `revision`, if that is among the recent commits.
     pub(super) fn for_synced(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
-        self.in_memory(revision, None)
-            .filter(|chunk| revision >= self.hub.oldest_in_memory() && chunk.outline(chunk.to).is_none())
+        self.with_records(revision).filter(|_| revision >= self.hub.oldest_in_memory())
+    }
+
+    /// Returns a complete chunk with the records of `revision`, if it is in memory. Only unsynced watchers use outlines.
+    pub(super) fn with_records(&mut self, revision: Revision) -> Option<Arc<Chunk>> {
+        self.in_memory(revision, None).filter(|chunk| chunk.outline(chunk.to).is_none())
     }
 
     /// Returns a chunk that [covers](Chunk::covers) `revision` if it is in memory, and holds on to it.

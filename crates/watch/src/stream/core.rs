@@ -5,6 +5,7 @@
 //! inconsistent, the stream might miss events. It then ends with [`StreamError::Internal`], and its client resumes from
 //! history.
 
+mod compaction;
 mod source;
 
 use std::collections::{HashSet, VecDeque};
@@ -69,6 +70,8 @@ pub(crate) struct Core {
     pub(super) usage: Usage,
     /// Version of the permissions that all watchers have.
     permissions: u64,
+    /// True once the client's credentials were good for a watcher.
+    was_authenticated: bool,
 }
 
 /// Lets synced and unsynced watchers send in turns.
@@ -99,6 +102,7 @@ impl Core {
         Core {
             hub: hub.clone(),
             permissions: options.authority.version(),
+            was_authenticated: false,
             remote: options.source.clone().map(|source| Box::new(Remote::new(source, shared.clone()))),
             options,
             ids: WatchIds::default(),
@@ -129,6 +133,10 @@ impl Core {
     // Requests.
 
     pub(super) fn create(&mut self, shared: &SharedStream, request: &WatchCreateRequest) {
+        // Clients match responses to requests by their order, so none may follow a request that got none.
+        if self.output.closing.is_some() {
+            return;
+        }
         if let Err(reason) = self.try_create(shared, request) {
             self.output.reply(Reply::Refused { revision: self.hub.revision(), reason });
         }
@@ -139,7 +147,15 @@ impl Core {
     fn try_create(&mut self, shared: &SharedStream, request: &WatchCreateRequest) -> Result<(), String> {
         let start = Revision::new(request.start_revision).ok_or(EtcdError::Compacted.text())?;
         let range = range_of(request);
-        self.options.authority.check(&range).map_err(grpc_text)?;
+        match self.options.authority.check(&range) {
+            Ok(()) => self.was_authenticated = true,
+            // Credentials that never worked are refused, or their client would reconnect with them for ever.
+            Err(refusal) if self.was_authenticated && needs_login(refusal) => {
+                self.output.closing = Some(StreamError::Credentials);
+                return Ok(());
+            }
+            Err(refusal) => return Err(grpc_text(refusal)),
+        }
         if range.is_empty() {
             return Err("mvcc: watcher range is empty".into());
         }
@@ -161,10 +177,13 @@ impl Core {
         self.output.reply(Reply::Created { id, revision: announced });
         let from = if start == Revision::ZERO { announced.next() } else { start };
         let floor = if start == Revision::ZERO { announced } else { start };
-        if self.remote.as_ref().is_some_and(|remote| !remote.is_copied(&range) || !remote::is_in_copy(from, compacted))
-        {
+        let may_start_compacted = || compacted.is_some() && self.may_start_compacted(&range, from);
+        let is_local = |remote: &Remote| {
+            remote.is_copied(&range) && (remote::is_in_copy(from, compacted) || may_start_compacted())
+        };
+        if !self.remote.as_deref().is_none_or(is_local) {
             self.make_remote(shared, key, from, floor);
-        } else if let Some(compacted) = compacted.filter(|&compacted| from < compacted) {
+        } else if let Some(compacted) = compacted.filter(|&compacted| from < compacted && !may_start_compacted()) {
             self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
         } else {
             self.start(shared, key, from, floor, announced);
@@ -178,7 +197,7 @@ impl Core {
         // A stream that no change has concerned has slept, so its matched revision may be old.
         self.advance_matched(shared, self.hub.tip());
         let matched = self.synced.matched();
-        self.progress.set_floor(key, floor, matched);
+        self.progress.set_floor(key, floor, from, matched);
         if from > announced || self.watchers.get(key).is_some_and(|watcher| watcher.options.exclude_everything()) {
             self.watchers.join_synced(key, from, matched);
         } else {
@@ -257,8 +276,13 @@ impl Core {
         self.revoke(shared, refused) == Work::Done
     }
 
-    /// Cancels watchers because the client has lost the permission for them.
+    /// Cancels watchers because the client has lost the permission for them. If it may only have to log in again, ends the
+    /// stream instead: clients resume after that, but not after a cancellation.
     fn revoke(&mut self, shared: &SharedStream, refused: Vec<(i64, EtcdError)>) -> Work {
+        if refused.iter().any(|(_, refusal)| needs_login(*refusal)) {
+            self.output.closing = Some(StreamError::Credentials);
+            return Work::Done;
+        }
         let work = if refused.is_empty() { Work::Nothing } else { Work::Done };
         for (id, reason) in refused {
             self.remove_by_id(shared, id);
@@ -511,7 +535,7 @@ impl Core {
         let selected = match self.encoder.shared(watcher, from, to) {
             Some(selected) => Ok(selected),
             None => {
-                let Some(chunk) = self.chunks.in_memory(from, None) else {
+                let Some(chunk) = self.chunks.with_records(from) else {
                     self.fall_behind(key, from, self.synced.behind_since_unix_ms())?;
                     return Ok(0);
                 };
@@ -554,8 +578,7 @@ impl Core {
         self.watchers.len() - self.unsynced.len() > self.synced.victims()
     }
 
-    /// Turns the synced watchers that may have events in these revisions into unsynced ones. The others stay, so that a
-    /// compaction can't cancel them while they wait for their turn.
+    /// Turns the synced watchers that may have events in these revisions into unsynced ones.
     fn unsync_concerned(
         &mut self,
         (from, to): (Revision, Revision),
@@ -600,14 +623,19 @@ impl Core {
     /// Sends a response to the next unsynced watcher.
     fn deliver_unsynced(&mut self, shared: &SharedStream, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
         let share = self.options.response_bytes.max(1) as u64;
-        let (key, watcher) = match self.unsynced.next_turn(&self.watchers, tip.revision, share)? {
-            Turn::Watcher(key, watcher) => (key, watcher),
+        let key = match self.unsynced.next_turn(&self.watchers, tip.revision, share)? {
+            Turn::Watcher(key) => key,
             Turn::WaitFor(revision) => {
                 self.hub.wake_at(shared, revision);
                 return Ok(Work::Nothing);
             }
             Turn::Nobody => return Ok(Work::Nothing),
         };
+        if self.check_overtaken(shared, key) == Work::Done {
+            self.fairness.unsynced_first = false;
+            return Ok(Work::Done);
+        }
+        let watcher = &*self.watchers.existing_mut(key)?;
         let from = watcher.from;
         let unsynced = self.unsynced.len();
         let phase = self.unsynced.phase(key, from);
@@ -634,7 +662,7 @@ impl Core {
             self.watchers.join_synced(key, selected.next, matched);
             // The watcher may be ahead of the other synced ones. A progress notification below its cursor would be a
             // step back.
-            self.progress.set_floor(key, selected.next.previous(), matched);
+            self.progress.set_floor(key, selected.next.previous(), selected.next, matched);
             self.progress.resume(key, self.watchers.existing_mut(key)?);
         }
         Ok(Work::Done)
@@ -673,9 +701,7 @@ impl Core {
                 self.chunks.chunk = Some(chunk);
             }
             Found::Changes { result: Ok(None), .. } => self.chunks.exhausted_at = Some(self.tip),
-            Found::Changes { result: Err(ReadFailure::Compacted(compacted)), .. } => {
-                self.cancel_compacted(shared, compacted);
-            }
+            Found::Unchanged { watcher, compacted } => self.skip_compacted(watcher, compacted),
             Found::PrevKvs { chunk, result: Ok(found), .. } => self.chunks.hold_prev_kvs(chunk, found),
             Found::Measured { result: Ok(measurement), .. } => self.chunks.measurement = Some(Box::new(measurement)),
             Found::PrevKvs { watcher: Some(key), result: Err(failure), .. }
@@ -701,26 +727,22 @@ impl Core {
         self.cancel_with(shared, id, failure);
     }
 
-    /// Removes a local or remote watcher, and tells its client why.
+    /// Removes a local or remote watcher, and tells its client why. Ends the stream instead if the failure may pass.
     fn cancel_with(&mut self, shared: &SharedStream, id: i64, failure: ReadFailure) {
-        self.remove_by_id(shared, id);
-        self.ids.end(id);
-        self.output.reply(match failure {
+        let reply = match failure {
             ReadFailure::Compacted(compacted) => {
                 self.hub.totals.canceled_by_compaction.add(1);
                 Reply::Compacted { id, compacted }
             }
             ReadFailure::Failed(reason) => Reply::Failed { id, revision: self.hub.revision(), reason },
-        });
-    }
-
-    /// Cancels unsynced watchers that need events which compaction has removed and which are not in memory.
-    fn cancel_compacted(&mut self, shared: &SharedStream, compacted: Revision) {
-        // History is available from either revision on.
-        let kept = compacted.min(self.hub.oldest_in_memory());
-        for key in self.watchers.select(|watcher| watcher.state == SyncState::Unsynced && watcher.from < kept) {
-            self.cancel_unreadable(shared, key, ReadFailure::Compacted(compacted));
-        }
+            ReadFailure::Unavailable => {
+                self.output.closing = Some(StreamError::Storage);
+                return;
+            }
+        };
+        self.remove_by_id(shared, id);
+        self.ids.end(id);
+        self.output.reply(reply);
     }
 
     /// Returns the next revision that a watcher needs.
@@ -735,6 +757,11 @@ impl Core {
     fn report_usage(&mut self) {
         self.usage.report(&self.hub, self.unsynced.len());
     }
+}
+
+/// Returns whether a refusal is about the credentials of the stream, and says nothing about what its user may read.
+fn needs_login(refusal: EtcdError) -> bool {
+    matches!(refusal, EtcdError::InvalidAuthToken | EtcdError::AuthOldRevision | EtcdError::UserEmpty)
 }
 
 fn range_of(request: &WatchCreateRequest) -> KeyInterval {

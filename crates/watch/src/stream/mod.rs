@@ -146,6 +146,12 @@ pub enum StreamError {
     /// The state of the stream is inconsistent, so it might miss events. This is a bug, which was logged.
     #[error("internal error of the watch stream, resume with a new one")]
     Internal,
+    /// The stream's token has expired or is void, or authentication was enabled after it was opened.
+    #[error("the credentials of this watch stream are no longer valid: log in again, and resume with a new one")]
+    Credentials,
+    /// The storage engine has failed in a way that may pass, or that another member doesn't share. The cause was logged.
+    #[error("history can't be read at the moment, resume with a new stream")]
+    Storage,
     /// The [`Source`] was replaced, or no longer accepts the credentials of the stream.
     #[error("the source can't continue this watch stream, resume with a new one")]
     Source,

@@ -2,7 +2,8 @@
 //!
 //! A notification reports the matched revision, and is sent only while everything up to that revision was delivered. It
 //! must not be below a revision that the watcher has already seen, nor below its start revision. Such a watcher has a
-//! *floor* until the matched revision has reached it. This module doesn't deliver events.
+//! *floor* until the matched revision has reached it. Only the response to a request may report the revision just before
+//! a watcher's start, since clients use it as a heartbeat. This module doesn't deliver events.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -25,6 +26,8 @@ pub(super) struct Progress {
     subscribers: BTreeSet<WatcherKey>,
     /// Lowest revision that a notification may report, for watchers that are ahead of the matched revision.
     floors: RevisionQueue<WatcherKey>,
+    /// The highest floor that a watcher has already seen, as opposed to one that it starts at.
+    seen: Revision,
 }
 
 /// The client's requests for a notification of the whole stream.
@@ -87,8 +90,12 @@ impl Progress {
         mark_due(&mut self.due, &selected, Notification::Always, watchers);
     }
 
-    /// Prevents notifications below `floor` for a watcher. There are none below the matched revision anyway.
-    pub(super) fn set_floor(&mut self, key: WatcherKey, floor: Revision, matched: Revision) {
+    /// Prevents notifications below `floor` for a watcher whose cursor is `from`. There are none below the matched revision
+    /// anyway.
+    pub(super) fn set_floor(&mut self, key: WatcherKey, floor: Revision, from: Revision, matched: Revision) {
+        if floor < from {
+            self.seen = self.seen.max(floor);
+        }
         if floor > matched {
             self.floors.insert(key, self.floors.get(key).map_or(floor, |old| floor.max(old)));
         }
@@ -121,8 +128,9 @@ impl Progress {
             && matched >= first
             && !has_unsynced
         {
-            match self.floors.highest() {
-                Some(floor) => wake_at(floor),
+            let lowest = self.floors.highest().map(|floor| floor.previous().max(self.seen));
+            match lowest.filter(|lowest| *lowest > matched) {
+                Some(lowest) => wake_at(lowest),
                 None => {
                     self.requested = (matched < last).then_some(Requested { first: last, last });
                     return Some(NO_WATCHER);

@@ -16,7 +16,7 @@ use super::watchers::Watchers;
 use crate::catch_up::{Phase, Way};
 use crate::history::chunk::Chunk;
 use crate::integrity::InternalError;
-use crate::watcher::{Watcher, WatcherKey};
+use crate::watcher::WatcherKey;
 
 #[derive(Default)]
 pub(super) struct Unsynced {
@@ -25,7 +25,7 @@ pub(super) struct Unsynced {
     lags: HashMap<WatcherKey, Lag>,
 }
 
-/// State that a watcher needs only while it is unsynced. Its cursor is [`Watcher::from`].
+/// State that a watcher needs only while it is unsynced. Its cursor is [`Watcher::from`](crate::watcher::Watcher::from).
 struct Lag {
     /// Newest committed revision when the watcher was created. The stream may have missed notifications up to here, so
     /// the watcher has to read these revisions itself.
@@ -38,8 +38,8 @@ struct Lag {
 }
 
 /// Next watcher to be served, if any.
-pub(super) enum Turn<'w> {
-    Watcher(WatcherKey, &'w Watcher),
+pub(super) enum Turn {
+    Watcher(WatcherKey),
     /// Every unsynced watcher waits for the store to reach this revision or a later one.
     WaitFor(Revision),
     /// There are no unsynced watchers.
@@ -108,12 +108,7 @@ impl Unsynced {
     }
 
     /// Takes the next watcher from the queue. A watcher may receive `share` bytes per turn.
-    pub(super) fn next_turn<'w>(
-        &mut self,
-        watchers: &'w Watchers,
-        tip: Revision,
-        share: u64,
-    ) -> Result<Turn<'w>, InternalError> {
+    pub(super) fn next_turn(&mut self, watchers: &Watchers, tip: Revision, share: u64) -> Result<Turn, InternalError> {
         // Number of watchers at the end of the queue that wait for a future revision, and the lowest such revision.
         let mut waiting = 0;
         let mut first = Revision::MAX;
@@ -132,7 +127,7 @@ impl Unsynced {
                 lag.debt -= share;
                 waiting = 0;
             } else {
-                return Ok(Turn::Watcher(key, watcher));
+                return Ok(Turn::Watcher(key));
             }
             self.queue.push_back(key);
         }

@@ -262,7 +262,7 @@ fn progress_requests_are_answered_once_all_watchers_are_synced() {
 fn progress_requests_wait_for_future_starts() {
     let mut run = Run::plain();
     let client = run.client();
-    run.create(client, from(3, key("a")));
+    run.create(client, from(4, key("a")));
     run.drain(client);
     run.clients[client].stream.request_progress();
     run.put("b", "at 2");
@@ -463,6 +463,7 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
         records,
         revision: tip(50).revision,
         compacted: None,
+        floor: Revision::ZERO,
         is_replacement: true,
         left_out: Vec::new(),
     });
@@ -484,6 +485,7 @@ fn unreadable_history_is_not_read_again_without_need() {
         records: Arc::new([]),
         revision: tip(50).revision,
         compacted: None,
+        floor: Revision::ZERO,
         is_replacement: true,
         left_out: Vec::new(),
     });

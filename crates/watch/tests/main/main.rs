@@ -13,6 +13,7 @@ mod random;
 
 // Tests by example.
 mod catch_up;
+mod compaction;
 mod create;
 mod delivery;
 mod known_bugs;

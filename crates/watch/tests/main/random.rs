@@ -27,6 +27,7 @@ fn random_runs_keep_every_guarantee() {
         run.drain_all();
         run.check(true).unwrap_or_else(|broken| panic!("{broken}"));
         all.add(&run.reached);
+        all.survived += run.hub.survived_compaction() as usize;
     }
     println!("{cases} runs reached {all:?}");
     if cases >= CASES {
@@ -60,7 +61,7 @@ fn one(seed: u64) -> Run {
         response_bytes: pick(random, &[1, 200, 1 << 20]),
         ..StreamOptions::default()
     };
-    let mut run = Run::new(options, stream_options);
+    let mut run = Run::with_summary([0, 40, usize::MAX][seed as usize % 3], options, stream_options);
     let clients = random.random_range(1..=3);
     for _ in 0..clients {
         let client = run.client();
@@ -152,6 +153,7 @@ fn create(run: &Run, random: &mut SmallRng) -> WatchCreateRequest {
         range_end: ENDS[random.random_range(0..ENDS.len())].into(),
         start_revision: match random.random_range(0..10) {
             0..3 => 0,
+            3 if run.log.compacted() > 4 => run.log.compacted() - random.random_range(1..4),
             3..7 => random.random_range(1..=newest),
             7 => newest + 1,
             8 => newest + random.random_range(2..10),
@@ -175,6 +177,7 @@ impl Reached {
         self.stream_progress += other.stream_progress;
         self.compacted += other.compacted;
         self.compacted_while_live += other.compacted_while_live;
+        self.compacted_needlessly += other.compacted_needlessly;
         self.refused += other.refused;
         self.cancelled += other.cancelled;
         self.reads += other.reads;
@@ -199,6 +202,8 @@ impl Reached {
             ("progress notifications for a whole stream", self.stream_progress),
             ("compaction cancels", self.compacted),
             ("compaction cancels of watchers under way", self.compacted_while_live),
+            ("compaction cancels because deletes were merged", self.compacted_needlessly),
+            ("watchers that survived a compaction", self.survived),
             ("refusals", self.refused),
             ("cancels", self.cancelled),
             ("reads of history", self.reads),

@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use stentor_mvcc::engine::EngineError;
 use stentor_mvcc::engine::memory::Disk;
 use stentor_mvcc::{ChangeId, Error, Record, Store, View};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_watch::{History, HistoryView, Hub, HubOptions, Next, StreamOptions, Tip, WatchStream};
+use stentor_watch::{History, HistoryView, Hub, HubOptions, Next, StreamError, StreamOptions, Tip, WatchStream};
 
 use crate::connection::Connection;
 use crate::model::{Write, txn_of};
@@ -215,17 +216,17 @@ fn watchers_stop_reading_ahead_when_they_displace_each_other() {
     assert!(pairs < REPLACED * 2, "{pairs} pairs were read");
 }
 
-/// History in which every replaced value has 4 MiB.
+/// History in which every replaced value is the same, or can't be read.
 #[derive(Clone)]
-struct Inflated(View, Bytes);
+struct FakePrevious(View, Result<Bytes, EngineError>);
 
-impl History for Inflated {
+impl History for FakePrevious {
     fn view(&self) -> Box<dyn HistoryView> {
         Box::new(self.clone())
     }
 }
 
-impl HistoryView for Inflated {
+impl HistoryView for FakePrevious {
     fn revision(&self) -> Revision {
         self.0.revision()
     }
@@ -244,13 +245,25 @@ impl HistoryView for Inflated {
     }
 
     fn pair_before(&self, _: &Record) -> Result<Option<KeyValue>, Error> {
-        Ok(Some(KeyValue { value: self.1.clone(), ..KeyValue::default() }))
+        Ok(Some(KeyValue { value: self.1.clone()?, ..KeyValue::default() }))
     }
+}
+
+/// Clients resume after the end of a stream, but not after a cancellation.
+#[test]
+fn a_read_error_that_may_pass_cancels_no_watcher() {
+    let (hub, deletion) =
+        after_deletion(1, |store| Arc::new(FakePrevious(store.view(), Err(EngineError::TooManyFiles(String::new())))));
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    stream.create(WatchCreateRequest { prev_kv: true, ..from(deletion, range("k", "l")) });
+    assert!(std::iter::from_fn(|| stream.next_response()).all(|response| !response.canceled));
+    assert!(matches!(stream.fill(Connection::default().open()), Next::Broken(StreamError::Storage)));
 }
 
 #[test]
 fn watchers_are_cancelled_if_a_revision_exceeds_the_largest_message() {
-    let (hub, deletion) = after_deletion(1_100, |store| Arc::new(Inflated(store.view(), vec![0; 4 << 20].into())));
+    let (hub, deletion) =
+        after_deletion(1_100, |store| Arc::new(FakePrevious(store.view(), Ok(vec![0; 4 << 20].into()))));
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(WatchCreateRequest { prev_kv: true, ..from(deletion, range("k", "l")) });
     stream.create(from(deletion, range("k", "l")));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use stentor_checks::ledger::{Ledger, NOBODY, Seen};
 use stentor_checks::log::Log;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::{Group, Store};
+use stentor_mvcc::{Group, Options, Store};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_watch::{Hub, HubOptions, Next, Read, StreamOptions, WatchStream};
@@ -23,6 +23,8 @@ pub(crate) struct Reached {
     pub(crate) stream_progress: usize,
     pub(crate) compacted: usize,
     pub(crate) compacted_while_live: usize,
+    pub(crate) compacted_needlessly: usize,
+    pub(crate) survived: usize,
     pub(crate) refused: usize,
     pub(crate) cancelled: usize,
     pub(crate) reads: usize,
@@ -45,6 +47,7 @@ pub(crate) struct Run {
     pub(crate) reached: Reached,
     pub(crate) options: HubOptions,
     stream_options: StreamOptions,
+    delete_summary_bytes: usize,
     disk: Disk,
 }
 
@@ -60,8 +63,12 @@ pub(crate) struct Client {
 
 impl Run {
     pub(crate) fn new(options: HubOptions, stream_options: StreamOptions) -> Run {
+        Run::with_summary(usize::MAX, options, stream_options)
+    }
+
+    pub(crate) fn with_summary(delete_summary_bytes: usize, options: HubOptions, stream_options: StreamOptions) -> Run {
         let disk = Disk::new();
-        let store = open(&disk);
+        let store = open_with_summary(&disk, delete_summary_bytes);
         let hub = Hub::new(&store, options.clone());
         Run {
             store,
@@ -71,6 +78,7 @@ impl Run {
             reached: Reached::default(),
             options,
             stream_options,
+            delete_summary_bytes,
             disk,
         }
     }
@@ -215,6 +223,10 @@ impl Run {
             WatchResponse { canceled: true, compact_revision: 0, .. } => reached.cancelled += 1,
             WatchResponse { canceled: true, watch_id, .. } => {
                 let seen = &ledger.watchers[watch_id];
+                if seen.is_canceled_needlessly(&self.log) {
+                    assert!(self.delete_summary_bytes < usize::MAX, "{seen:?} has missed nothing");
+                    reached.compacted_needlessly += 1;
+                }
                 reached.compacted += 1;
                 reached.compacted_while_live += usize::from(!seen.events.is_empty() || seen.noted > 0);
             }
@@ -252,7 +264,7 @@ impl Run {
             self.clients[client].read = None;
             self.clients[client].connection = Connection::of_room(self.clients[client].connection.room);
         }
-        self.store = open(&self.disk);
+        self.store = open_with_summary(&self.disk, self.delete_summary_bytes);
         self.hub = Hub::new(&self.store, self.options.clone());
         (0..self.clients.len()).for_each(|client| self.break_stream(client));
     }
@@ -264,7 +276,7 @@ impl Run {
         self.disk.write_back();
         self.disk.crash();
         let before = self.log.revision;
-        let old = std::mem::replace(&mut self.store, open(&self.disk));
+        let old = std::mem::replace(&mut self.store, open_with_summary(&self.disk, self.delete_summary_bytes));
         writes.iter().for_each(|writes| self.write(writes));
         if let Some(back) = compacted_back {
             self.compact(self.log.revision - back);
@@ -296,5 +308,10 @@ pub(crate) fn header_of(response: &WatchResponse) -> i64 {
 }
 
 pub(crate) fn open(disk: &Disk) -> Arc<Store> {
-    Arc::new(Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap())
+    open_with_summary(disk, usize::MAX)
+}
+
+fn open_with_summary(disk: &Disk, delete_summary_bytes: usize) -> Arc<Store> {
+    let options = Options { delete_summary_bytes, ..Options::default() };
+    Arc::new(Store::open(MemoryEngine::open(disk).unwrap(), options).unwrap())
 }

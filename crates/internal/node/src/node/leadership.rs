@@ -2,6 +2,7 @@
 
 mod changes;
 mod stalls;
+mod watchdog;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ const CATCH_UP_LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub struct LeaderWatch {
     raft_status: watch::Receiver<RaftStatus>,
     leaderless: watch::Receiver<bool>,
+    is_hung: watch::Receiver<bool>,
     lacks_source: watch::Receiver<bool>,
     standing: watch::Receiver<Standing>,
 }
@@ -54,30 +56,30 @@ impl LeaderWatch {
         until(self.standing, |standing| standing.is_refused).await;
     }
 
-    /// Returns whether there is a leader now.
+    /// Returns whether there is a leader now, and this member can follow it.
     pub fn has_leader(&self) -> bool {
-        self.raft_status.borrow().leader.is_some() && !*self.lacks_source.borrow()
+        self.raft_status.borrow().leader.is_some() && !*self.is_hung.borrow() && !*self.lacks_source.borrow()
     }
 
-    /// Returns once there has been no leader for three election timeouts, or a relay has lost its source. Cancel safe.
+    /// Returns once there has been no leader for three election timeouts, this member has hung for as long, or a relay has
+    /// lost its source. Cancel safe.
     pub async fn lost(self) {
         tokio::select! {
             biased;
             () = until(self.leaderless, |lost| *lost) => {}
+            () = until(self.is_hung, |is_hung| *is_hung) => {}
             () = until(self.lacks_source, |lost| *lost) => {}
         }
     }
 
-    /// Returns once there has been no leader for `time`, or this member has [halted](LeaderWatch::halted). Cancel safe.
-    pub async fn lost_for(mut self, time: Duration) {
-        while self.raft_status.wait_for(|status| status.leader.is_none()).await.is_ok() {
-            let found = timeout(time, self.raft_status.wait_for(|status| status.leader.is_some())).await;
-            if !matches!(found, Ok(Ok(_))) {
-                return;
-            }
+    /// Returns once there has been no leader for `time`, this member has hung for as long, or it has
+    /// [halted](LeaderWatch::halted). Cancel safe.
+    pub async fn lost_for(self, time: Duration) {
+        tokio::select! {
+            biased;
+            () = lasts(self.raft_status, |status| status.leader.is_none(), time) => {}
+            () = lasts(self.is_hung, |is_hung| *is_hung, time) => {}
         }
-        // The member has ended, which callers learn in other ways.
-        std::future::pending::<()>().await;
     }
 
     /// Returns once this member no longer takes part in its cluster because its disk has failed, so that callers don't
@@ -89,6 +91,18 @@ impl LeaderWatch {
             std::future::pending::<()>().await;
         }
     }
+}
+
+/// Returns once a condition has held for `time`, or holds when the sender is dropped. Cancel safe.
+async fn lasts<T>(mut state: watch::Receiver<T>, condition: fn(&T) -> bool, time: Duration) {
+    while state.wait_for(condition).await.is_ok() {
+        let ended = timeout(time, state.wait_for(|state| !condition(state))).await;
+        if !matches!(ended, Ok(Ok(_))) {
+            return;
+        }
+    }
+    // The member has ended, which callers learn in other ways.
+    std::future::pending::<()>().await;
 }
 
 /// Reports and transfers the leadership of the cluster.
@@ -136,6 +150,7 @@ impl Leadership {
         LeaderWatch {
             raft_status: self.local.raft_status.clone(),
             leaderless: self.leaderless.subscribe(),
+            is_hung: self.local.is_hung.subscribe(),
             lacks_source: self.local.lacks_source.subscribe(),
             standing: self.local.standing.subscribe(),
         }

@@ -59,6 +59,8 @@ pub struct Local {
     pub(crate) removed: CancellationToken,
     /// Set if the member is a relay, which owns the member.
     pub(crate) source: OnceLock<Weak<dyn SourceStatus>>,
+    /// True while this member counts as having no leader, because its log or its store hangs.
+    pub(crate) is_hung: watch::Sender<bool>,
     /// True while a relay counts as having no leader, because its source is lost.
     pub(crate) lacks_source: watch::Sender<bool>,
 }
@@ -94,11 +96,15 @@ impl Local {
 
     /// Returns `None` if there is a leader, and otherwise a future that ends when there is one or the member has ended.
     pub fn next_leader(&self) -> Option<BoxFuture<'static, ()>> {
-        if self.raft_status.borrow().leader.is_some() {
+        if self.raft_status.borrow().leader.is_some() && !*self.is_hung.borrow() {
             return None;
         }
         let mut status = self.raft_status.clone();
-        Some(Box::pin(async move { drop(status.wait_for(|status| status.leader.is_some()).await) }))
+        let mut is_hung = self.is_hung.subscribe();
+        Some(Box::pin(async move {
+            drop(is_hung.wait_for(|is_hung| !is_hung).await);
+            drop(status.wait_for(|status| status.leader.is_some()).await);
+        }))
     }
 
     /// Returns the id of this member.

@@ -22,6 +22,8 @@ pub(crate) struct Checksums {
     oldest: AtomicU64,
     /// Raised after a slot is written.
     newest: AtomicU64,
+    /// The last entry that any other member claims to have applied.
+    applied_elsewhere: AtomicU64,
     /// Notified when another member claims to have a different checksum.
     pub(crate) doubted: Notify,
 }
@@ -29,7 +31,13 @@ pub(crate) struct Checksums {
 impl Checksums {
     pub(crate) fn new(first: Mark) -> Checksums {
         let slots = (0..KEPT).map(|_| AtomicU64::new(0)).collect();
-        let checksums = Checksums { slots, oldest: 0.into(), newest: 0.into(), doubted: Notify::new() };
+        let checksums = Checksums {
+            slots,
+            oldest: 0.into(),
+            newest: 0.into(),
+            applied_elsewhere: 0.into(),
+            doubted: Notify::new(),
+        };
         checksums.restart_at(first);
         checksums
     }
@@ -70,6 +78,11 @@ impl Checksums {
         self.newest.load(Acquire)
     }
 
+    /// Returns the last entry that another member has claimed to have applied before this one did.
+    pub(crate) fn applied_elsewhere(&self) -> u64 {
+        self.applied_elsewhere.load(Acquire)
+    }
+
     /// Returns the newest checksum, or `None` if the member has no data yet.
     pub(crate) fn newest(&self) -> Option<Mark> {
         let index = Some(self.applied()).filter(|index| *index > 0)?;
@@ -83,6 +96,7 @@ impl Checksums {
         let reached = waiting.take_if(|waiting| waiting.index <= applied);
         if mark.index > applied {
             waiting.get_or_insert(mark);
+            self.applied_elsewhere.fetch_max(mark.index, Release);
         }
         let differs = |mark: Mark| mark.index > 0 && self.at(mark.index).is_some_and(|own| own != mark.checksum);
         if differs(mark) || reached.is_some_and(differs) {

@@ -297,6 +297,7 @@ impl Driver {
                     stopping = true;
                 }
                 Input::Tick => {
+                    self.local.progress.count_tick();
                     self.weigh(Some(Evidence::Tick))?;
                     if self.local.integrity.judge().wants_testimony() {
                         self.peers.ask_witnesses();

@@ -34,6 +34,8 @@ pub(crate) struct Progress {
     committed: AtomicU64,
     /// Index of the last deleted log entry, after which the log starts.
     log_start: AtomicU64,
+    /// Number of ticks that Raft's driver has handled.
+    ticks: AtomicU64,
     /// Size in bytes of the committed entries that wait for the applier.
     waiting_bytes: AtomicUsize,
     /// Entry that the driver waits for.
@@ -65,6 +67,15 @@ impl Progress {
 
     pub(super) fn set_log_start(&self, index: u64) {
         self.log_start.store(index, Ordering::Relaxed);
+    }
+
+    /// Returns the number of ticks that Raft's driver has handled.
+    pub(crate) fn ticks(&self) -> u64 {
+        self.ticks.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn count_tick(&self) {
+        self.ticks.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn waiting_bytes(&self) -> usize {

@@ -1,14 +1,14 @@
 //! Test harness: a store next to its model.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use stentor_mvcc::engine::{Durability, Engine};
 use stentor_mvcc::snapshot::{RecordAction, RestoreOptions, restore_with};
-use stentor_mvcc::{Commit, CompactionStep, Observer, Options, Published, check};
-use stentor_proto::EtcdError;
+use stentor_mvcc::{Commit, CompactionStep, Coverage, Observer, Options, Published, check};
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
+use stentor_proto::{EtcdError, KeyInterval};
 
 use super::generate::Step;
 use super::reached::Reached;
@@ -54,6 +54,7 @@ struct Held {
 
 pub(crate) struct Harness<P: TestStorage> {
     durability: Durability,
+    delete_summary_bytes: usize,
     engine: Option<Arc<dyn Engine>>,
     store: Option<Store>,
     recorder: Arc<Recorder>,
@@ -80,11 +81,12 @@ pub(crate) struct Harness<P: TestStorage> {
 }
 
 impl<P: TestStorage> Harness<P> {
-    pub(crate) fn new(storage: P, durability: Durability) -> Result<Harness<P>, String> {
+    pub(crate) fn new(storage: P, durability: Durability, delete_summary_bytes: usize) -> Result<Harness<P>, String> {
         let mut harness = Harness {
             storage,
             replaced_storage: Vec::new(),
             durability,
+            delete_summary_bytes,
             engine: None,
             store: None,
             recorder: Arc::default(),
@@ -114,7 +116,12 @@ impl<P: TestStorage> Harness<P> {
     fn open(&mut self) -> Checked {
         let engine = self.storage.open();
         // A small cache, so that records are evicted.
-        let options = Options { durability: self.durability, cache_bytes: 8 << 10, ..Options::default() };
+        let options = Options {
+            durability: self.durability,
+            cache_bytes: 8 << 10,
+            delete_summary_bytes: self.delete_summary_bytes,
+            ..Options::default()
+        };
         let store = Store::open_with(engine.clone(), options).map_err(|e| format!("opening: {e}"))?;
         self.recorder = Arc::default();
         store.observe(&self.recorder);
@@ -132,6 +139,39 @@ impl<P: TestStorage> Harness<P> {
     }
 
     pub(crate) fn run(&mut self, step: &Step) -> Checked {
+        self.step(step)?;
+        self.check_coverage()
+    }
+
+    /// Compares the watchers that could start at compacted revisions with the model, which keeps all events.
+    fn check_coverage(&mut self) -> Checked {
+        let view = self.store().view();
+        let keys: BTreeSet<_> = self.model.events.iter().map(|event| event.pair.key.clone()).collect();
+        let ranges = keys.into_iter().flat_map(|key| [KeyInterval::key, KeyInterval::prefix].map(|of| of(key.clone())));
+        for range in ranges.chain([KeyInterval::all(), KeyInterval::interval("aa", "c")]) {
+            let compacted = self.model.events.iter().filter(|event| event.revision < self.model.compacted);
+            let last = compacted.rev().find(|event| range.contains(&event.pair.key));
+            for from in 1..self.model.compacted {
+                let has_missed = from == 1 || last.is_some_and(|last| last.revision >= from);
+                self.reached.note(match view.coverage(&range, model::revision(from), usize::MAX) {
+                    Coverage::Complete if !has_missed && self.interrupted => {
+                        "watcher accepted after interrupted reclaiming"
+                    }
+                    Coverage::Complete if !has_missed => "watcher accepted",
+                    Coverage::Incomplete if has_missed => "watcher refused",
+                    Coverage::Incomplete if self.delete_summary_bytes < usize::MAX => {
+                        "watcher refused by merged deletes"
+                    }
+                    wrong => {
+                        return Err(format!("{range:?} is {wrong:?} from {from} on, and its last change is {last:?}"));
+                    }
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, step: &Step) -> Checked {
         match step {
             Step::Group(ops) => self.group(ops),
             Step::Range(request) => self.range(request),
@@ -352,7 +392,8 @@ impl<P: TestStorage> Harness<P> {
     /// Replaces the store by a copy restored from a snapshot.
     fn replace(&mut self) -> Checked {
         let Published { view, extension } = &*self.store().published();
-        let mut snapshot = self.store().snapshot_with("test", view, extension.records()).map_err(|e| e.to_string())?;
+        let mut snapshot =
+            self.store().replica_snapshot("test", view, extension.records()).map_err(|e| e.to_string())?;
         let mut bytes = Vec::new();
         while let Some(chunk) = snapshot.next_chunk(777).map_err(|e| e.to_string())? {
             bytes.extend_from_slice(&chunk);

@@ -66,6 +66,10 @@ pub(crate) const NAMES: &[&str] = &[
     "replaced by a snapshot",
     "replaced while a view was held",
     "snapshot omitted reclaimable changes",
+    "watcher accepted",
+    "watcher accepted after interrupted reclaiming",
+    "watcher refused",
+    "watcher refused by merged deletes",
 ];
 
 impl Reached {

@@ -33,7 +33,8 @@ pub(crate) fn all<P: TestStorage>(plan: &Plan, storage: impl Fn(Durability) -> P
         let durability = if rng.random_bool(0.5) { Durability::Synced } else { Durability::Buffered };
         let group = rng.random_range(1..5);
         let steps = generate::steps(&mut rng, plan.steps);
-        let run = |steps: &[Step]| run(storage(durability), durability, group, steps);
+        let summary_bytes = [0, 40, usize::MAX][rng.random_range(0..3)];
+        let run = |steps: &[Step]| run(Harness::new(storage(durability), durability, summary_bytes)?, group, steps);
         match run(&steps) {
             Ok(reached_now) => reached.add(reached_now),
             Err(_) => fail(plan, seed, steps, run),
@@ -43,8 +44,7 @@ pub(crate) fn all<P: TestStorage>(plan: &Plan, storage: impl Fn(Durability) -> P
     assert!(plan.cases < ENOUGH_CASES || missing.is_empty(), "{} cases never reached {missing:?}", plan.cases);
 }
 
-fn run<P: TestStorage>(storage: P, durability: Durability, group: usize, steps: &[Step]) -> Result<Reached, String> {
-    let mut harness = Harness::new(storage, durability)?;
+fn run<P: TestStorage>(mut harness: Harness<P>, group: usize, steps: &[Step]) -> Result<Reached, String> {
     // Treat a panic in the store like any other failure, so that the case can be reduced.
     let checked = catch_unwind(AssertUnwindSafe(|| -> Checked {
         for (at, step) in steps.iter().enumerate() {

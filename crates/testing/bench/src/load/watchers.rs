@@ -84,8 +84,9 @@ impl Delivery {
 #[derive(Default)]
 pub(crate) struct Seen {
     created: u64,
-    /// Watchers that the server has cancelled. Each also fails its stream.
+    /// Watchers that the server has cancelled. Each also fails its stream, unless `allows_compacted` is set.
     pub(crate) canceled: u64,
+    allows_compacted: bool,
     pub(crate) events: Delivery,
     /// Events that included the previous key-value pair.
     pub(crate) with_prev: u64,
@@ -187,6 +188,14 @@ impl Streams {
             send(&mut stream.sender, bytes.freeze()).await?;
         }
         self.wait("watchers", wanted, |seen| seen.created).await
+    }
+
+    /// Creates watchers that each get one event, or are cancelled as compacted. Returns how many get their event.
+    pub(crate) async fn count_resumed(mut self, count: u64, watch: impl Fn(u64) -> WatchCreateRequest) -> Result<u64> {
+        self.seen.borrow_mut().allows_compacted = true;
+        self.create(count as usize, watch).await?;
+        self.wait("events or cancellations", count, |seen| seen.events.received + seen.canceled).await?;
+        Ok(count - self.seen().canceled)
     }
 
     /// Expects this number of further events, and waits until they have arrived.
@@ -318,6 +327,9 @@ impl StreamState {
         let id = response.watch_id;
         let mut watchers = self.watchers.borrow_mut();
         seen.canceled += u64::from(response.canceled);
+        if response.canceled && seen.allows_compacted && WatchResponse::decode(message)?.compact_revision > 0 {
+            return Ok(());
+        }
         ensure!(!response.canceled, "a watcher was cancelled: {:?}", WatchResponse::decode(message)?);
         if response.created && watchers.is_empty() {
             self.first_id.set(id);

@@ -3,6 +3,7 @@
 mod auth;
 mod calls;
 mod cluster;
+mod compacted;
 mod disturbance;
 mod events;
 pub(crate) mod kubernetes;

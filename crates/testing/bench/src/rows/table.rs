@@ -1,10 +1,11 @@
 //! All rows with their loads and goals.
 
 use super::{
-    Measure, Row, auth, calls, cluster, disturbance, events, kubernetes, memory, postgres, relay, replay, resume,
+    Measure, Row, auth, calls, cluster, compacted, disturbance, events, kubernetes, memory, postgres, relay, replay,
+    resume,
 };
 use crate::goals::Goal;
-use crate::goals::Limit::{AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
+use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
 use crate::load::watchers::Distinct;
 use crate::sweep;
 use crate::target::Setup;
@@ -148,6 +149,12 @@ pub(crate) static ROWS: &[Row] = &[
         |t, s| Box::pin(resume::fleet(t, s)), FLEET).without_peer(),
     row("resume-failover", "Like resume-restart, after the leader of three members was killed",
         |t, s| Box::pin(resume::fleet(t, s)), FLEET).on(Setup::Cluster).without_peer(),
+    row("resume-compacted", "10,000 agents resume after a million deletes, ten compactions, restarts and a new member",
+        |t, s| Box::pin(compacted::fleet(t, s)), &[
+        Goal(compacted::RESUMED, AtLeast(0.99)),
+        Goal(compacted::SUMMARY, AtMost(4_194_304.0)),
+        Goal(compacted::READS, AtMost(0.0)),
+    ]).on(Setup::Cluster),
     quick("non-matching", "Puts beside up to a million watchers of other keys",
         |t, s| Box::pin(disturbance::non_matching(t, s)), &[
         Goal("CPU per put, most keys / none", AtMost(1.05)),

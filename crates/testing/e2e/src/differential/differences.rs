@@ -406,11 +406,20 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         }),
     },
     KnownDifference {
+        id: "watch-survives",
+        between: Between::EtcdAndStentor,
+        what: "etcd cancels every watch that starts below the compacted revision. Stentor accepts it if it can tell that \
+               no change of its range was compacted, except from revision 1. `--watch-survives-compaction=false` \
+               restores etcd's behaviour, and the test uses it.",
+        reason: "A watcher that has missed nothing need not list its keys again.",
+        pattern: Pattern::NotReached,
+    },
+    KnownDifference {
         id: "watch-revoked",
         between: Between::EtcdAndStentor,
         what: "If a user loses the permission to read the range of a watcher, etcd continues to send events. Stentor \
                cancels the watcher with the error `permission denied`. If the user is deleted or gets another password, \
-               it is cancelled with the error `invalid auth token`.",
+               the stream ends with `Unavailable`, so that its client logs in again and resumes.",
         reason: "Revoked permissions must take effect. In etcd, they last as long as the stream.",
         pattern: Pattern::KeepsRevoked,
     },

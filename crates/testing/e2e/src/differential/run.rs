@@ -242,6 +242,7 @@ impl Run {
             }
             (Request::Auth(AuthRequest::Enable), Answer::Auth(_)) if !was_enabled => self.reconnect().await?,
             (Request::Auth(auth), Answer::Auth(_)) if auth.is_change() => {
+                self.reopen_void().await?;
                 self.end_revoked().await?;
                 self.renew_observers().await?;
             }
@@ -440,7 +441,8 @@ fn check_progress(watchers: &[Watcher], side: &mut Side, coverage: &mut Coverage
             for (id, seen) in notification.seen {
                 let Some(watcher) = watchers.iter().find(|w| w.stream == number && w.id == id) else { continue };
                 let due = watcher.due_by(notification.revision, side.version, side.compacted);
-                if seen >= due && !watcher.waits(notification.revision) {
+                // Stentor also answers at the revision just before the start.
+                if seen >= due && !watcher.waits(notification.revision + i64::from(side.version.stentor)) {
                     continue;
                 }
                 let late =

@@ -69,6 +69,8 @@ impl Side {
         }
         // Durability is not tested here.
         let server = Server::start_with(binary, &[&["--unsafe-no-fsync"], flags].concat(), |server| {
+            // See the difference `watch-survives`.
+            server.set_variable("STENTOR_WATCH_SURVIVES_COMPACTION", Some("false"));
             if let Some(url) = journal {
                 server.use_journal(url);
             }

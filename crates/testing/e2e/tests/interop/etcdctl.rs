@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use stentor_harness::process::Server;
+use stentor_harness::process::{Running, Server, Signal};
 use stentor_harness::programs::{self, Release};
 
 use super::tool::{Tool, all_tools};
@@ -40,6 +40,66 @@ fn keys_are_written_read_and_deleted() -> Result<()> {
         ensure!(refused.err.contains("required revision is a future revision"), "{refused:?}");
         Ok(())
     })
+}
+
+/// Returns the lines of the next event.
+fn event(watch: &mut Running) -> [String; 3] {
+    [(); 3].map(|()| watch.line())
+}
+
+/// Starts to watch a prefix, and waits for a first event.
+fn watch(tool: &Tool, prefix: &str) -> Result<Running> {
+    let revision = number(&tool.json(&["put", prefix, "first"])?, "/header/revision")?;
+    let mut watch = tool.start(&["watch", "--prefix", prefix, &format!("--rev={revision}")]);
+    assert_eq!(event(&mut watch), ["PUT", prefix, "first"]);
+    Ok(watch)
+}
+
+#[test]
+fn only_watches_that_have_missed_a_change_end_after_a_compaction_and_a_restart() -> Result<()> {
+    for program in all_tools() {
+        let mut server = Server::start(programs::stentor(), &[])?;
+        let tool = Tool::new(&program, &server.endpoint());
+        let mut quiet = watch(&tool, "/task/1/")?;
+        let busy = watch(&tool, "/task/2/")?;
+        [&quiet, &busy].iter().for_each(|watch| watch.signal(Signal::STOP));
+        server.restart()?;
+        tool.run(&["put", "/task/2/a", "missed"])?;
+        tool.run(&["del", "/task/2/a"])?;
+        tool.run(&["put", "/other", "v"])?;
+        tool.run(&["compaction", "--physical", "6"])?;
+        server.restart()?;
+        [&quiet, &busy].iter().for_each(|watch| watch.signal(Signal::CONT));
+        tool.run(&["put", "/task/1/a", "next"])?;
+        assert_eq!(event(&mut quiet), ["PUT", "/task/1/a", "next"], "{}", program.display());
+        let ended = busy.end();
+        ensure!(ended.err.contains("compacted"), "{ended:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_watch_continues_for_as_long_as_its_client_knows_the_password() -> Result<()> {
+    for program in all_tools() {
+        let server = Server::start(programs::stentor(), &["--bcrypt-cost=4"])?;
+        let tool = Tool::new(&program, &server.endpoint());
+        tool.run(&["user", "add", "root:old"])?;
+        tool.run(&["user", "grant-role", "root", "root"])?;
+        tool.run(&["auth", "enable"])?;
+        let tool = tool.with_flags(&["--user=root:old".to_owned()]);
+        let set_password = |line| tool.run_with(&["user", "passwd", "root", "--interactive=false"], line).code;
+        let mut watch = watch(&tool, "k")?;
+        for value in ["second", "third"] {
+            assert_eq!(set_password("old\n"), 0);
+            tool.run(&["put", "k", value])?;
+            assert_eq!(event(&mut watch), ["PUT", "k", value], "{}", program.display());
+        }
+        assert_eq!(set_password("new\n"), 0);
+        tool.with_flags(&["--user=root:new".to_owned()]).run(&["put", "k", "secret"])?;
+        let ended = watch.end();
+        ensure!(ended.code != 0 && !ended.out.contains("secret"), "{ended:?}");
+    }
+    Ok(())
 }
 
 #[test]

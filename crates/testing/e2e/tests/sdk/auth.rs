@@ -32,7 +32,7 @@ async fn enable(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// Sets the user's existing password again, which invalidates the user's tokens but keeps all streams.
+/// Sets the user's existing password again, which invalidates the user's tokens.
 async fn change_password(server: &Server) -> Result<()> {
     let mut auth = connect(server).await?;
     let (name, password) = (USER.to_owned(), PASSWORD.to_owned());

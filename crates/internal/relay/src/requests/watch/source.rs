@@ -32,7 +32,7 @@ use crate::requests::read_ahead::{Discarded, Limits, QUEUE_BYTES, ReadAhead};
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// Time without events or progress after which a watcher that is catching up moves to a stream of its own. The source
-/// ignores progress requests while another watcher of the stream starts after its newest revision.
+/// may ignore progress requests while another watcher of the stream starts after its newest revision.
 const STALL_TIME: Duration = Duration::from_secs(3);
 
 /// The source as one caller sees it.
@@ -150,11 +150,6 @@ fn items(
     progress: Arc<Notify>,
 ) -> impl Stream<Item = FeedItem> + Send {
     stream! {
-        let compacted = relay.source_compacted();
-        if request.start_revision < compacted.get() {
-            yield FeedItem::Compacted(compacted);
-            return;
-        }
         relay.metrics.source_watches.inc();
         let is_copied = relay.source().is_copied(&range_of(&request));
         let mut permit = if is_copied { backpressure.try_acquire().ok() } else { None };

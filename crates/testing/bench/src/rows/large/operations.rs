@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use prost::Message;
 use stentor_harness::process::{Peer, Server, Signal, free_url};
 use stentor_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, MemberAddRequest, MemberAddResponse, MemberPromoteRequest,
@@ -21,7 +20,6 @@ use super::store::{QUOTA, Store, Tool, hash, limited};
 use super::{Costs, Options, Step};
 use crate::account;
 use crate::figures::Unit;
-use crate::load::TIMEOUT;
 use crate::load::clients::{Clients, Done, Pace, Until, Writers};
 use crate::load::connection::{Body, Call, Refused, framed};
 use crate::load::keys::{Keys, shuffled};
@@ -146,24 +144,12 @@ async fn copy(store: &Store) -> Result<Duration> {
     Ok(took)
 }
 
-/// Changes the membership. A server refuses that until its members have been in sync for a while.
-async fn change<R: Message + Default>(store: &Store, method: &str, request: impl Message) -> Result<R> {
-    let call = Call::connect(store.target.endpoint(), method).await?;
-    let start = Instant::now();
-    loop {
-        match call.send(&request).await {
-            Err(_) if start.elapsed() < TIMEOUT => sleep(Duration::from_millis(100)).await,
-            result => return result,
-        }
-    }
-}
-
 /// Adds a learner, and removes it after comparing its keys.
 async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs: &mut Costs) -> Result<()> {
     let leader = store.target.server()?;
     let peer = Peer::alone("new", &free_url());
     let add = MemberAddRequest { peer_ur_ls: vec![peer.url.clone()], is_learner: true };
-    let added: MemberAddResponse = change(store, "Cluster/MemberAdd", add).await?;
+    let added: MemberAddResponse = store.target.change_members("Cluster/MemberAdd", add).await?;
     let id = added.member.context("no member was added")?.id;
     let cluster = format!("{},{}", leader.peer.as_ref().context("no peer URL")?.cluster, peer.cluster);
     let mut server = Server::new(&leader.binary, &[QUOTA, "--initial-cluster-state=existing"])?;
@@ -182,10 +168,10 @@ async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs:
     costs.push("new member: more memory at the leader", Unit::Bytes, (of_leader - before).max(0.0));
     baseline.puts(costs, "new member", &puts);
     // A learner computes no hashes.
-    change::<()>(store, "Cluster/MemberPromote", MemberPromoteRequest { id }).await?;
+    store.target.change_members::<()>("Cluster/MemberPromote", MemberPromoteRequest { id }).await?;
     store.serving(&member, hash.0, false).await?;
     check_hash(&member, hash).await?;
-    change(store, "Cluster/MemberRemove", MemberRemoveRequest { id }).await
+    store.target.change_members("Cluster/MemberRemove", MemberRemoveRequest { id }).await
 }
 
 /// Receives the beginning of a snapshot.

@@ -83,16 +83,34 @@ impl Run {
         Ok(())
     }
 
-    /// Ends watchers without permission or with an invalid token. A server that doesn't do so by itself gets a cancel
-    /// request.
+    /// Opens the streams whose token is no longer valid again, with that token. Stentor must have ended those with watchers.
+    pub(super) async fn reopen_void(&mut self) -> Result<()> {
+        for stream in 0..STREAMS {
+            let accounts = &self.generator.world.accounts;
+            let by = self.generator.opened_by(stream);
+            if !accounts.enabled || accounts.user(by).is_some() {
+                continue;
+            }
+            let has_watchers = self.watchers.iter().any(|watcher| watcher.stream == stream);
+            for side in self.sides.iter_mut().filter(|side| has_watchers && keeps_revoked(side.version).is_none()) {
+                let ended = side.streams[stream].answer().await;
+                if !ended.as_ref().is_err_and(|error| format!("{error:#}").contains("log in again")) {
+                    bail!("{}: instead of the end of a stream with an invalid token: {ended:?}", side.version);
+                }
+            }
+            self.step_boxed(by, &Request::Reopen(stream)).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends watchers without permission. A server that doesn't do so by itself gets a cancel request.
     pub(super) async fn end_revoked(&mut self) -> Result<()> {
         let accounts = &self.generator.world.accounts;
         let is_revoked = |watcher: &&Watcher| {
             let (key, range_end) = watcher.range();
             let opened_by = self.generator.opened_by(watcher.stream);
-            let is_void = accounts.enabled && accounts.user(opened_by).is_none();
             let user = accounts.owner(opened_by);
-            user.is_some_and(|user| is_void || !accounts.may_read(user, key, range_end))
+            user.is_some_and(|user| !accounts.may_read(user, key, range_end))
         };
         let mut revoked: Vec<_> = self.watchers.iter().filter(is_revoked).map(|w| (w.stream, w.id)).collect();
         revoked.sort_unstable();
@@ -105,8 +123,7 @@ impl Run {
                     ended.push((*stream, *id));
                 } else {
                     let answer = side.streams[*stream].answer().await.context("a watcher without permission")?;
-                    let reasons = [EtcdError::PermissionDenied, EtcdError::InvalidAuthToken];
-                    if !answer.canceled || !reasons.iter().any(|error| answer.cancel_reason.contains(error.text())) {
+                    if !answer.canceled || !answer.cancel_reason.contains(EtcdError::PermissionDenied.text()) {
                         bail!("{}: instead of the end of a watcher without permission: {answer:?}", side.version);
                     }
                     ended.push((*stream, answer.watch_id));

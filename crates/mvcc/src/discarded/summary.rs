@@ -1,0 +1,313 @@
+//! A bounded summary of deleted keys, each with the revision of its last delete.
+//!
+//! When it is full, keys are merged into their common prefix, with the newest of their revisions. The summary may thus
+//! report a delete that never happened, but never misses one.
+//!
+//! The keys form a trie, and at each node the branches get equal shares of the memory. What one doesn't need goes to the
+//! others (max-min fairness). So however many keys are deleted below one prefix, the other prefixes keep their shares.
+
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut as _};
+use stentor_proto::{KeyInterval, Revision};
+
+/// Longer keys are recorded as a prefix of this length. Otherwise one key could exceed the share of all its neighbours.
+const MAX_KEY_BYTES: usize = 512;
+
+/// Memory of an entry beside its key: revision, scope, length and offset.
+const ENTRY_BYTES: usize = 15;
+
+/// Number of deletes that are added at a time, which bounds the temporary memory.
+const BATCH: usize = 200_000;
+
+/// Entries that don't overlap, in the order of their keys.
+#[derive(Default)]
+pub(super) struct DeleteSummary {
+    encoded: Box<[u8]>,
+    /// Start of each entry in `encoded`.
+    offsets: Box<[u32]>,
+}
+
+/// No key of this entry was deleted after `revision`. An entry sorts before the others that it covers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Entry<'a> {
+    key: &'a [u8],
+    scope: Scope,
+    revision: Revision,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    Prefix,
+    Key,
+}
+
+impl<'a> Entry<'a> {
+    fn of_delete((key, revision): (&'a [u8], Revision)) -> Entry<'a> {
+        match key.get(..MAX_KEY_BYTES) {
+            Some(key) => Entry { key, scope: Scope::Prefix, revision },
+            None => Entry { key, scope: Scope::Key, revision },
+        }
+    }
+
+    fn covers(&self, key: &[u8]) -> bool {
+        match self.scope {
+            Scope::Prefix => key.starts_with(self.key),
+            Scope::Key => key == self.key,
+        }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_i64(self.revision.get());
+        out.put_u8(self.scope as u8);
+        out.put_u16(self.key.len() as u16);
+        out.put_slice(self.key);
+    }
+
+    /// Takes an entry from the start of `bytes`.
+    fn decode(bytes: &mut &'a [u8]) -> Option<Entry<'a>> {
+        let revision = Revision::new(bytes.try_get_i64().ok()?)?;
+        let scope = *[Scope::Prefix, Scope::Key].get(usize::from(bytes.try_get_u8().ok()?))?;
+        let len = usize::from(bytes.try_get_u16().ok()?);
+        let key = bytes.split_off(..len).filter(|key| key.len() <= MAX_KEY_BYTES)?;
+        Some(Entry { key, scope, revision })
+    }
+}
+
+impl DeleteSummary {
+    /// Returns `None` if the entries are malformed, overlap or are out of order.
+    pub(super) fn decode(encoded: &[u8]) -> Option<DeleteSummary> {
+        let mut offsets = Vec::new();
+        let mut previous: Option<Entry<'_>> = None;
+        let mut rest = encoded;
+        while !rest.is_empty() {
+            offsets.push(u32::try_from(encoded.len() - rest.len()).ok()?);
+            let entry = Entry::decode(&mut rest)?;
+            if previous.replace(entry).is_some_and(|previous| previous.key >= entry.key || previous.covers(entry.key)) {
+                return None;
+            }
+        }
+        Some(DeleteSummary { encoded: encoded.into(), offsets: offsets.into() })
+    }
+
+    pub(super) fn encoded(&self) -> &[u8] {
+        &self.encoded
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.encoded.len() + size_of_val(&*self.offsets)
+    }
+
+    fn entry(&self, offset: &u32) -> Entry<'_> {
+        let entry = Entry::decode(&mut &self.encoded[*offset as usize..]);
+        entry.unwrap_or_else(|| unreachable!("the summary has no entry at {offset}"))
+    }
+
+    /// Iterates over the revisions of the entries that overlap a range.
+    pub(super) fn overlapping(&self, range: &KeyInterval) -> impl Iterator<Item = Revision> {
+        let start = &range.start()[..];
+        let reaches_start = |entry: Entry<'_>| entry.key >= start || entry.covers(start);
+        let first = self.offsets.partition_point(|offset| !reaches_start(self.entry(offset)));
+        let entries = self.offsets[first..].iter().map(|offset| self.entry(offset));
+        entries.take_while(|entry| !range.ends_before(entry.key)).map(|entry| entry.revision)
+    }
+
+    /// Returns a summary with these deletes too, of at most `max_bytes` or a single entry. It is fastest if their keys
+    /// are in order.
+    pub(super) fn with<'a>(
+        mut self: Arc<Self>,
+        deletes: impl Iterator<Item = (&'a [u8], Revision)>,
+        max_bytes: usize,
+    ) -> Arc<DeleteSummary> {
+        let mut deletes = deletes.map(Entry::of_delete).peekable();
+        while deletes.peek().is_some() {
+            let mut entries: Vec<Entry<'_>> = deletes.by_ref().take(BATCH).collect();
+            entries.extend(self.offsets.iter().map(|offset| self.entry(offset)));
+            entries.sort();
+            entries.dedup_by(|next, kept| {
+                let is_covered = kept.covers(next.key);
+                if is_covered {
+                    kept.revision = kept.revision.max(next.revision);
+                }
+                is_covered
+            });
+            let mut fitted = Vec::new();
+            Branch::new(&entries).fit(max_bytes.min(u32::MAX as usize), &mut fitted);
+            self = Arc::new(DeleteSummary::of(&fitted));
+        }
+        self
+    }
+
+    fn of(entries: &[Entry<'_>]) -> DeleteSummary {
+        let mut encoded = Vec::new();
+        let mut offsets = Vec::with_capacity(entries.len());
+        for entry in entries {
+            offsets.push(encoded.len() as u32);
+            entry.encode(&mut encoded);
+        }
+        DeleteSummary { encoded: encoded.into(), offsets: offsets.into() }
+    }
+}
+
+/// The entries below a node of the trie.
+struct Branch<'a> {
+    entries: &'a [Entry<'a>],
+    /// The narrowest entry that covers all of them.
+    merged: Entry<'a>,
+    /// The least memory that the branch can do with, which is that of `merged`.
+    min_bytes: usize,
+    /// The memory that it needs beyond that to keep all entries.
+    demand: usize,
+}
+
+impl<'a> Branch<'a> {
+    /// `entries` must not be empty.
+    fn new(entries: &'a [Entry<'a>]) -> Branch<'a> {
+        let mut merged = entries[0];
+        if let [first, .., last] = entries {
+            let common = first.key.iter().zip(last.key).take_while(|(a, b)| a == b).count();
+            let revision = entries.iter().map(|entry| entry.revision).fold(first.revision, Revision::max);
+            merged = Entry { key: &first.key[..common], scope: Scope::Prefix, revision };
+        }
+        let bytes = |entry: &Entry<'_>| ENTRY_BYTES + entry.key.len();
+        let min_bytes = bytes(&merged);
+        Branch { entries, merged, min_bytes, demand: entries.iter().map(bytes).sum::<usize>() - min_bytes }
+    }
+
+    /// Appends entries that cover this branch in at most `max_bytes`, or else a single one.
+    fn fit(&self, max_bytes: usize, out: &mut Vec<Entry<'a>>) {
+        if self.min_bytes + self.demand <= max_bytes {
+            return out.extend(self.entries);
+        }
+        let depth = self.merged.key.len();
+        let children = self.entries.chunk_by(|a, b| a.key.get(depth) == b.key.get(depth));
+        let children: Vec<_> = children.map(Branch::new).collect();
+        let Some(spare) = max_bytes.checked_sub(children.iter().map(|child| child.min_bytes).sum()) else {
+            return out.push(self.merged);
+        };
+        // Shares by the high half of the byte first. Otherwise keys with a random digit or letter here would take dozens of
+        // shares, and leave one to all that continue with a slash.
+        let high_half = |child: &Branch<'_>| child.merged.key.get(depth).map(|byte| byte / 16);
+        let groups = children.chunk_by(|a, b| high_half(a) == high_half(b));
+        let group_share = fair_share(groups.clone().map(|group| group.iter().map(|child| child.demand).sum()), spare);
+        for group in groups {
+            let share = fair_share(group.iter().map(|child| child.demand), group_share);
+            group.iter().for_each(|child| child.fit(child.min_bytes + child.demand.min(share), out));
+        }
+    }
+}
+
+/// Returns the highest limit for each demand with which they add up to at most `total`.
+fn fair_share(demands: impl Iterator<Item = usize>, mut total: usize) -> usize {
+    let mut demands: Vec<_> = demands.collect();
+    demands.sort_unstable_by(|a, b| b.cmp(a));
+    while let Some(share) = total.checked_div(demands.len()) {
+        match demands.pop_if(|smallest| *smallest <= share) {
+            Some(met) => total -= met,
+            None => return share,
+        }
+    }
+    usize::MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+
+    fn add(summary: Arc<DeleteSummary>, keys: &[impl AsRef<[u8]>], at: i64, max_bytes: usize) -> Arc<DeleteSummary> {
+        let summary = summary.with(keys.iter().map(|key| (key.as_ref(), Revision::new(at).unwrap())), max_bytes);
+        assert!(summary.memory_bytes() <= max_bytes || summary.offsets.len() == 1);
+        assert_eq!(DeleteSummary::decode(summary.encoded()).unwrap().offsets, summary.offsets);
+        summary
+    }
+
+    fn newest(summary: &DeleteSummary, range: KeyInterval) -> Option<i64> {
+        summary.overlapping(&range).max().map(Revision::get)
+    }
+
+    #[test]
+    fn keys_are_merged_only_as_far_as_needed() {
+        let fitted = |max_bytes| {
+            let summary = add(Arc::default(), &["a", "b1", "b2", "c1", "c2x", "c2y"], 5, max_bytes);
+            let keys = summary.offsets.iter().map(|offset| summary.entry(offset).key.escape_ascii().to_string());
+            (keys.collect::<Vec<_>>().join(" "), summary.memory_bytes())
+        };
+        assert_eq!(fitted(103), ("a b1 b2 c1 c2x c2y".into(), 103));
+        assert_eq!(fitted(102), ("a b1 b2 c1 c2".into(), 84));
+        assert_eq!(fitted(84), fitted(102));
+        assert_eq!(fitted(83), ("a b c".into(), 48));
+        assert_eq!(fitted(47), (String::new(), 15));
+        assert_eq!(fair_share([50, 4, 90, 10].into_iter(), 74), 30);
+    }
+
+    #[test]
+    fn no_delete_is_missed_and_none_is_invented_while_there_is_room() {
+        let random = &mut SmallRng::seed_from_u64(1);
+        let mut key =
+            || -> Vec<u8> { (0..random.random_range(1..5)).map(|_| random.random_range(254..258) as u8).collect() };
+        for max_bytes in [0, 100, 400, 1_000, usize::MAX] {
+            let mut summary = Arc::default();
+            let mut deletes = Vec::new();
+            for revision in 2..200 {
+                let [deleted, a, b] = [key(), key(), key()];
+                summary = add(summary, &[&deleted], revision, max_bytes);
+                deletes.push((deleted, revision));
+                for range in [KeyInterval::key(a.clone()), KeyInterval::prefix(a.clone()), KeyInterval::interval(a, b)]
+                {
+                    let real = deletes.iter().filter(|(key, _)| range.contains(key)).map(|(_, at)| *at).max();
+                    let found = newest(&summary, range);
+                    assert!(found == real || (found > real && max_bytes < usize::MAX), "{found:?}, not {real:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn churn_does_not_blur_other_prefixes() {
+        let shapes: [fn(u64, u64) -> Vec<u8>; 7] = [
+            |n, _| format!("/events/{n:09}").into(),
+            |_, hash| format!("{hash:016x}").into(),
+            |_, hash| hash.to_be_bytes().map(|byte| b'0' + byte % 75).into(),
+            |_, hash| [&b"/e"[..], &hash.to_be_bytes()].concat(),
+            |n, hash| format!("/company/{}/{hash}", ["a", "z"][n as usize % 2]).into(),
+            |_, hash| format!("/company/task/10/{hash}").into(),
+            |n, hash| format!("/long/{hash}{}", "x".repeat(n as usize % 700)).into(),
+        ];
+        let random = &mut SmallRng::seed_from_u64(1);
+        for (shape, key) in shapes.iter().enumerate() {
+            let mut summary = Arc::default();
+            for round in 0..4 {
+                let mut keys: Vec<_> = (0..5_000).map(|n| key(round * 5_000 + n, random.random())).collect();
+                keys.extend((0..1_000).step_by(10).map(|agent| format!("/company/task/{agent}/{round}").into()));
+                summary = add(summary, &keys, 2, 100_000);
+            }
+            for agent in 0..1_000 {
+                let found = newest(&summary, KeyInterval::prefix(format!("/company/task/{agent}/")));
+                assert_eq!(found.is_some(), agent % 10 == 0, "agent {agent} beside keys of shape {shape}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_key_is_recorded_by_its_prefix() {
+        let long = "k".repeat(100_000);
+        let summary = add(Arc::default(), &["a", &long], 7, 1_000);
+        assert_eq!(newest(&summary, KeyInterval::key(long)), Some(7));
+        assert_eq!(newest(&summary, KeyInterval::key("kk")), None);
+    }
+
+    #[test]
+    fn malformed_entries_are_refused() {
+        let entry = |key, scope| Entry { key, scope, revision: Revision::FIRST };
+        let is_valid = |entries: &[Entry<'_>]| DeleteSummary::decode(DeleteSummary::of(entries).encoded()).is_some();
+        assert!(is_valid(&[entry(b"a", Scope::Key), entry(b"ab", Scope::Key)]));
+        assert!(!is_valid(&[entry(b"a", Scope::Prefix), entry(b"ab", Scope::Key)]));
+        assert!(!is_valid(&[entry(b"b", Scope::Key), entry(b"a", Scope::Key)]));
+        assert!(!is_valid(&[entry(&[0; MAX_KEY_BYTES + 1], Scope::Key)]));
+        let whole = DeleteSummary::of(&[entry(b"key", Scope::Key)]).encoded;
+        assert!((1..whole.len()).all(|len| DeleteSummary::decode(&whole[..len]).is_none()));
+    }
+}
