@@ -56,16 +56,18 @@ async fn subscriptions_are_cancel_safe() {
 async fn following_is_cancel_safe() {
     let server = TestServer::start().await;
     let mut follow = server.client().follow(KeyRange::all());
+    let mut drops = 0;
     for _ in 0..10 {
-        assert!(polled(1, follow.next()).await.is_none());
         let written = server.put("k", "v").await;
         let mut puts = 0;
         loop {
-            match soon(polled(2, follow.next())).await.flatten().transpose().unwrap() {
+            match soon(polled(1, follow.next())).await.map(|update| update.unwrap().unwrap()) {
+                None => drops += 1,
                 Some(Update::Synced(position)) if position.revision() == written => break,
                 update => puts += usize::from(matches!(update, Some(Update::Put(_)))),
             }
         }
         assert_eq!(puts, 1);
     }
+    assert!(drops >= 1, "{drops}");
 }
