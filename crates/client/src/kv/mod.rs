@@ -27,6 +27,7 @@ pub(crate) use list::PAGE_ENTRIES;
 pub use list_then_watch::ListThenWatch;
 pub use pages::Pages;
 pub use put_all::PutAll;
+#[cfg(feature = "history")]
 pub(crate) use put_all::{BATCH, BATCH_BYTES, is_too_much};
 pub use read_point::ReadPoint;
 pub use stentor_proto::kv::{Deleted, Listing};
