@@ -23,6 +23,7 @@ pub use count::Count;
 pub use list::ListBuilder;
 pub use pages::Pages;
 pub use put_all::PutAll;
+#[cfg(feature = "history")]
 pub(crate) use put_all::{BATCH, BATCH_BYTES, is_too_much};
 pub use read_point::ReadPoint;
 pub use stentor_proto::kv::{Deleted, Listing};
