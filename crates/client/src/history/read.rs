@@ -118,7 +118,7 @@ impl History {
     }
 
     /// Reads the keys of a range whose value or lease differs between two moments, in key order. `to` may be earlier
-    /// than `from`. A key that was changed and then changed back is left out; [`watch`](Self::watch) reports every
+    /// than `from`. A key that was changed and then changed back is left out; [`changes`](Self::changes) reports every
     /// change.
     pub fn diff(&self, range: KeyRange, from: impl Into<Moment>, to: impl Into<Moment>) -> Scan<Difference> {
         let mut calls = Calls::new(&self.client);
