@@ -49,6 +49,8 @@ fn an_option_cancels_every_start_below_the_compacted_revision() {
     run.create(client, from(2, key("quiet")));
     assert!(run.response(client).unwrap().created);
     assert_eq!(run.response(client).unwrap().compact_revision, 3);
+    run.create(client, from(3, key("quiet")));
+    assert!(run.response(client).unwrap().created && run.response(client).is_none());
 }
 
 #[test]

@@ -10,8 +10,9 @@ use stentor_checks::ledger::revision_of;
 use stentor_mvcc::Store;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::{EtcdError, KeyInterval};
-use stentor_watch::{Authority, HubOptions, StreamOptions};
+use stentor_watch::{Authority, HubOptions, Next, StreamError, StreamOptions};
 
+use crate::connection::Connection;
 use crate::requests::{from, key, range};
 use crate::run::{Run, header_of};
 
@@ -351,5 +352,42 @@ fn start_zero_misses_no_concurrent_commit() {
         let events = std::iter::from_fn(|| run.response(0)).find(|r| r.watch_id == created.watch_id).unwrap();
         assert_eq!(revision_of(&events.events[0]), header_of(&created) + 1, "round {round}");
         run.drain(0);
+    }
+}
+
+/// A version of the permissions, and the result for every range.
+struct Login(Mutex<(u64, Result<(), EtcdError>)>);
+
+impl Authority for Login {
+    fn version(&self) -> u64 {
+        self.0.lock().unwrap().0
+    }
+
+    fn check(&self, _: &KeyInterval) -> Result<(), EtcdError> {
+        self.0.lock().unwrap().1
+    }
+}
+
+#[test]
+fn a_stream_ends_without_a_cancellation_if_its_client_must_log_in_again() {
+    // A token that expires changes no version, so only the next watcher shows it.
+    for version in [0, 1] {
+        let login = Arc::new(Login(Mutex::new((0, Err(EtcdError::InvalidAuthToken)))));
+        let options = StreamOptions { authority: login.clone(), ..StreamOptions::default() };
+        let mut run = begin(Run::new(HubOptions::default(), options));
+        assert!(ask(&mut run, key("a")).canceled, "a token that never worked is refused");
+        *login.0.lock().unwrap() = (0, Ok(()));
+        assert_created(&ask(&mut run, key("a")), 0, 4);
+
+        *login.0.lock().unwrap() = (version, Err(EtcdError::InvalidAuthToken));
+        run.put("a", "secret");
+        let stream = &mut run.clients[0].stream;
+        if version == 0 {
+            stream.create(key("b"));
+            stream.create(from(-1, key("b")));
+        }
+        let mut connection = Connection::default();
+        assert!(matches!(stream.fill(connection.open()), Next::Broken(StreamError::Credentials)));
+        assert_eq!(connection.take(), None);
     }
 }

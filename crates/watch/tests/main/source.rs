@@ -9,7 +9,7 @@ use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{KeyInterval, Revision};
 use stentor_watch::{Feed, FeedItem, HubOptions, PermissionCheck, Source, StreamOptions};
 
-use crate::requests::key;
+use crate::requests::{from, key};
 use crate::run::Run;
 
 /// A source that has the same event for every watcher.
@@ -17,8 +17,8 @@ use crate::run::Run;
 struct OneEvent(Option<Event>);
 
 impl Source for OneEvent {
-    fn is_copied(&self, _: &KeyInterval) -> bool {
-        false
+    fn is_copied(&self, range: &KeyInterval) -> bool {
+        range.start().starts_with(b"copied/")
     }
 
     fn watch(&self, _: WatchCreateRequest) -> Box<dyn Feed> {
@@ -60,4 +60,20 @@ fn events_from_the_source_count_as_sent() {
     let sent = run.clients[client].stream.sent();
     assert_eq!(sent.events, 2);
     assert_eq!(sent.bytes, 2 * bytes);
+}
+
+#[test]
+fn the_source_serves_only_what_the_copy_may_lack() {
+    let event = Event { kv: Some(KeyValue { mod_revision: 9, ..KeyValue::default() }), ..Event::default() };
+    let options = StreamOptions { source: Some(Arc::new(OneEvent(Some(event)))), ..StreamOptions::default() };
+    let mut run = Run::new(HubOptions::default(), options);
+    let is_remote = |run: &mut Run, name| {
+        let client = run.client();
+        run.create(client, from(2, key(name)));
+        std::iter::from_fn(|| run.response(client)).any(|response| !response.events.is_empty())
+    };
+    (0..3).for_each(|_| run.put("copied/busy", ""));
+    assert!(is_remote(&mut run, "copied/quiet"), "a copy is incomplete until its first compaction");
+    run.compact(4);
+    assert_eq!(["copied/quiet", "copied/busy", "other"].map(|name| is_remote(&mut run, name)), [false, true, true]);
 }
