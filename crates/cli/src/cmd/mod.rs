@@ -39,8 +39,8 @@ mod txn_grammar;
 pub(crate) mod undo;
 pub(crate) mod user;
 pub(crate) mod watch;
+mod watch_follow;
 mod watch_interactive;
-mod watch_since;
 mod watcher;
 pub(crate) mod watchers;
 
@@ -71,6 +71,9 @@ pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
         let user = escape::shell(session.user().unwrap_or("NAME").as_bytes());
         let list = session.command(&format!("user get {user} --detail"));
         *message += &format!("\n{advice} To see your permissions:\n  {list}");
+    }
+    if let Err(Failure { message: Some(message), .. }) = &result {
+        health::explain_timeout(session, message).await;
     }
     result
 }
@@ -172,11 +175,6 @@ fn only(arguments: Vec<String>, command: &str, what: &str) -> Result<String> {
 /// Parses a lease id.
 fn lease_id(text: &str, what: &str) -> Result<i64> {
     go::parse_int(text, 16).map_err(|cause| Failure::args(format!("bad lease ID {what}({cause}), expecting ID in Hex")))
-}
-
-/// Parses a member id.
-fn member_id(text: &str) -> Result<u64> {
-    go::parse_uint(text, 16).map_err(|cause| Failure::args(format!("bad member ID arg ({cause}), expecting ID in Hex")))
 }
 
 /// Parses a consistency level: `l` (linearizable) or `s` (serializable).

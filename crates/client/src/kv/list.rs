@@ -1,5 +1,3 @@
-use std::cmp::Reverse;
-
 use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -28,7 +26,7 @@ pub struct ListBuilder {
 }
 
 /// Default maximum number of pairs per request.
-pub(crate) const PAGE_ENTRIES: usize = 1000;
+const PAGE_ENTRIES: usize = 1000;
 
 impl Client {
     /// Lists all pairs of a range at one revision. Large lists are read in pages.
@@ -111,28 +109,9 @@ impl ListBuilder {
         self
     }
 
-    /// Returns only pairs that were last modified after this revision. The server reads the whole range for each page,
-    /// as for all filters by revision.
+    /// Returns only pairs that were last modified after this revision. The server reads the whole range for each page.
     pub fn modified_after(mut self, revision: Revision) -> Self {
         self.options.request.min_mod_revision = revision.next().get();
-        self
-    }
-
-    /// Returns only pairs that were last modified before this revision.
-    pub fn modified_before(mut self, revision: Revision) -> Self {
-        self.options.request.max_mod_revision = last_before(revision);
-        self
-    }
-
-    /// Returns only keys that were created after this revision.
-    pub fn created_after(mut self, revision: Revision) -> Self {
-        self.options.request.min_create_revision = revision.next().get();
-        self
-    }
-
-    /// Returns only keys that were created before this revision.
-    pub fn created_before(mut self, revision: Revision) -> Self {
-        self.options.request.max_create_revision = last_before(revision);
         self
     }
 
@@ -140,6 +119,10 @@ impl ListBuilder {
     /// with [`Compacted`](crate::ErrorKind::Compacted).
     pub fn pages(self) -> Pages {
         Pages::new(self.options, self.at.into())
+    }
+
+    pub(crate) fn pages_at(self, point: ReadPoint) -> Pages {
+        Pages::new(self.options, point)
     }
 
     /// Returns the pair with the first key of the range, or `None` if the range is empty.
@@ -164,38 +147,17 @@ impl ListBuilder {
     /// # Cancel safety
     /// The same as for the list.
     pub async fn last(self) -> Result<Option<KeyValue>> {
-        let ListOptions { client, request, .. } = &self.options;
-        let options = RangeRequest {
-            limit: 1,
-            sort_order: SortOrder::Descend as i32,
-            sort_target: SortTarget::Key as i32,
-            ..request.clone()
-        };
-        ReadPoint::with_retries(self.at, async |mut point| {
-            for part in self.options.parts().iter().rev() {
-                if let Some(pair) = point.range(client, part, options.clone()).await?.kvs.into_iter().next() {
-                    return Ok(Some(client.namespace.pair(pair)));
-                }
-            }
-            Ok(None)
-        })
-        .await
+        let lasts = self.limit(1).descending(SortTarget::Key).await?;
+        Ok(lasts.into_iter().next_back())
     }
 
-    /// Returns the pairs that were modified last, the newest first. The [`limit`](Self::limit) applies to the sorted
-    /// pairs. The answer is a single message, so set a limit for large ranges.
-    ///
-    /// # Errors
-    /// Returns the errors of the list.
-    ///
-    /// # Cancel safety
-    /// The same as for the list.
-    pub async fn newest_first(self) -> Result<Vec<KeyValue>> {
+    /// Reads each interval of the range in descending order, up to the limit. A segment consists of two.
+    async fn descending(&self, by: SortTarget) -> Result<Vec<KeyValue>> {
         let ListOptions { client, limit, request, .. } = &self.options;
         let options = RangeRequest {
             limit: i64::try_from(*limit).unwrap_or(0),
             sort_order: SortOrder::Descend as i32,
-            sort_target: SortTarget::Mod as i32,
+            sort_target: by as i32,
             ..request.clone()
         };
         ReadPoint::with_retries(self.at, async |mut point| {
@@ -203,9 +165,6 @@ impl ListBuilder {
             for part in self.options.parts() {
                 pairs.extend(client.namespace.pairs(point.range(client, &part, options.clone()).await?.kvs));
             }
-            // A segment consists of two intervals.
-            pairs.sort_by_key(|pair| Reverse(pair.mod_revision()));
-            pairs.truncate(*limit);
             Ok(pairs)
         })
         .await
@@ -215,12 +174,6 @@ impl ListBuilder {
         let read = |point| Pages::new(self.options.clone(), point).read();
         ReadPoint::with_retries(self.at, read).await
     }
-}
-
-/// Returns the last revision before `revision` as the maximum of a filter. Zero would mean no maximum; no key was
-/// created or modified at revision 1.
-fn last_before(revision: Revision) -> i64 {
-    revision.previous().get().max(1)
 }
 
 awaitable!(ListBuilder::read -> Listing);

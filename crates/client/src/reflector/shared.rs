@@ -1,42 +1,31 @@
 //! State shared by the task and the handles of a reflector.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::reflector::status::SyncState;
 use crate::reflector::store::Store;
-use crate::{Error, Pair, Result, Revision};
+use crate::{Error, KeyValue, Result};
 
 pub(super) struct SharedCopy<V> {
     store: RwLock<Store<V>>,
     /// Updated after the store, so that a caller waiting for a state finds it in the store.
     state: watch::Sender<SyncState>,
-    pub(super) waiters: Waiters,
+    /// Each caller that waits for a revision holds a clone.
+    waiters: Arc<()>,
+    pub(super) waiter_added: Notify,
 }
 
-/// Revisions for which callers wait, with the number of callers for each.
-#[derive(Default)]
-pub(super) struct Waiters {
-    waiting: Mutex<BTreeMap<Revision, usize>>,
-    /// Notified when a caller starts to wait.
-    pub(super) added: Notify,
-}
-
-/// Registers a caller that waits for a revision, until it is dropped.
-pub(super) struct Waiting<'a> {
-    waiters: &'a Waiters,
-    revision: Revision,
-}
-
-impl<V: Pair> SharedCopy<V> {
-    pub(super) fn new() -> SharedCopy<V> {
+impl<V> SharedCopy<V> {
+    pub(super) fn new(pair: fn(&V) -> &KeyValue) -> SharedCopy<V> {
         SharedCopy {
-            store: RwLock::new(Store::new()),
+            store: RwLock::new(Store::new(pair)),
             state: watch::Sender::new(SyncState::new(Instant::now())),
-            waiters: Waiters::default(),
+            waiters: Arc::default(),
+            waiter_added: Notify::new(),
         }
     }
 
@@ -56,7 +45,7 @@ impl<V: Pair> SharedCopy<V> {
     pub(super) fn publish(&self, change: impl FnOnce(&mut SyncState)) {
         let (revision, len, invalid) = {
             let store = self.read();
-            (store.revision(), store.len(), store.invalid_len())
+            (store.revision(), store.len(), store.invalid.len())
         };
         self.state.send_modify(|state| {
             state.revision = revision;
@@ -64,16 +53,6 @@ impl<V: Pair> SharedCopy<V> {
             state.invalid = invalid;
             change(state);
         });
-    }
-
-    /// Records that updates arrive.
-    pub(super) fn in_sync(&self) {
-        self.publish(|state| state.outage = None);
-    }
-
-    /// Records that updates stopped arriving at `since`.
-    pub(super) fn out_of_sync(&self, error: Option<Error>, since: Instant) {
-        self.publish(|state| state.out_of_sync(error, since));
     }
 
     /// Ends the reflector. Only the first reason is kept.
@@ -84,7 +63,7 @@ impl<V: Pair> SharedCopy<V> {
         self.write().end(error.clone());
         let now = Instant::now();
         self.publish(|state| {
-            state.out_of_sync(Some(error.clone()), now);
+            state.failed(error.clone(), now);
             state.ended = Some(error);
         });
     }
@@ -106,29 +85,15 @@ impl<V: Pair> SharedCopy<V> {
             state.changed().await.ok();
         }
     }
-}
 
-impl Waiters {
-    pub(super) fn wait_for(&self, revision: Revision) -> Waiting<'_> {
-        *self.waiting.lock().entry(revision).or_default() += 1;
-        self.added.notify_one();
-        Waiting { waiters: self, revision }
+    /// Has progress notifications requested until the result is dropped.
+    pub(super) fn add_waiter(&self) -> Arc<()> {
+        let waiter = self.waiters.clone();
+        self.waiter_added.notify_one();
+        waiter
     }
 
-    /// Returns whether a caller waits for something beyond `revision`.
-    pub(super) fn is_beyond(&self, revision: Revision) -> bool {
-        self.waiting.lock().keys().next_back() > Some(&revision)
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        let mut waiting = self.waiters.waiting.lock();
-        if let Some(count) = waiting.get_mut(&self.revision) {
-            *count -= 1;
-            if *count == 0 {
-                waiting.remove(&self.revision);
-            }
-        }
+    pub(super) fn has_waiters(&self) -> bool {
+        Arc::strong_count(&self.waiters) > 1
     }
 }

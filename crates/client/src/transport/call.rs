@@ -13,14 +13,13 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Request, Status};
 
 use crate::keyspace::NewestRevision;
-use crate::transport::activity::Tracked;
 use crate::transport::attempts::{self, AnyAnswer, SendAttempt};
-use crate::transport::hedge::Hedges;
+use crate::transport::connection::Tracked;
 use crate::transport::in_flight::InFlight;
 use crate::transport::{
     Auth, Connection, EndpointSync, Lifetime, Observer, Pauses, Pool, Purpose, Random, Unary, grpc, runtime, within,
 };
-use crate::{Backoff, Endpoint, Error, ErrorKind, Result};
+use crate::{Backoff, Error, ErrorKind, Result};
 
 /// State shared by all parts of a client. Clones share most of it, but may have different settings.
 #[derive(Clone)]
@@ -36,9 +35,6 @@ pub(crate) struct Core {
     pub(crate) endpoint_sync: Arc<EndpointSync>,
     /// Newest revision that the client has seen, for monotonic reads.
     pub(crate) newest_revision: Arc<NewestRevision>,
-    pub(crate) hedges: Arc<Mutex<Hedges>>,
-    /// Leases have their own, so that a slow list doesn't cost a lock.
-    pub(crate) lease_hedges: Arc<Mutex<Hedges>>,
     /// True for calls about a single member, which are sent even if it is unhealthy.
     pub(crate) pinned: bool,
     pub(crate) lifetime: Lifetime,
@@ -78,6 +74,11 @@ pub(crate) enum Limit {
 }
 
 impl Timeouts {
+    /// The program has not chosen the size of a page, so that must not fail because the link is too slow for it.
+    pub(crate) fn for_page(self) -> Timeouts {
+        if self.limit == Limit::Whole { Timeouts { limit: Limit::Silence, ..self } } else { self }
+    }
+
     /// Limits the time to reach a server, but not the time until it answers.
     pub(crate) fn unlimited_answer(self) -> Timeouts {
         Timeouts { limit: Limit::Sending, ..self }
@@ -92,12 +93,14 @@ pub(crate) struct Plan {
     pub(super) purpose: Purpose,
     pub(super) retry: Retry,
     pub(super) timeouts: Timeouts,
+    /// Endpoint for the first attempt, if it is healthy.
+    pub(crate) prefer: Option<usize>,
 }
 
 impl Plan {
     /// Plans a call with a request of type `Q`.
     pub(crate) fn new<Q>(purpose: Purpose, retry: Retry, timeouts: Timeouts) -> Plan {
-        Plan { request: type_name::<Q>(), purpose, retry, timeouts }
+        Plan { request: type_name::<Q>(), purpose, retry, timeouts, prefer: None }
     }
 }
 
@@ -172,13 +175,13 @@ impl Core {
     }
 
     /// Returns a core for calls about a single member.
-    pub(crate) fn for_endpoint(&self, endpoint: &Endpoint) -> Core {
+    #[cfg(feature = "admin")]
+    pub(crate) fn for_endpoint(&self, endpoint: &crate::Endpoint) -> Core {
         Core {
-            pool: self.pool.for_endpoint(endpoint.clone(), self.backoff, self.fork_random()),
+            pool: self.pool.for_endpoint(endpoint.clone(), self.fork_random()),
             endpoint_sync: Arc::default(),
             // These calls return the state of this member, even if it is stale.
             newest_revision: Arc::default(),
-            hedges: Arc::default(),
             pinned: true,
             ..self.clone()
         }
@@ -209,7 +212,7 @@ impl Core {
 
     /// Returns the reason why no call can succeed, if there is one.
     pub(crate) fn why_unavailable(&self) -> Option<Error> {
-        self.pool.why_unavailable().or_else(|| self.auth.why_unavailable())
+        self.auth.why_unavailable()
     }
 
     /// Returns the default time limits.

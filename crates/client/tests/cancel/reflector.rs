@@ -1,6 +1,4 @@
-use std::cell::Cell;
-
-use stentor_client::{KeyRange, Result, SubscriptionItem};
+use stentor_client::{KeyRange, Result, Update};
 
 use super::{dropped_everywhere, nothing, polled};
 use crate::harness::{TestServer, soon};
@@ -26,24 +24,6 @@ async fn waiting_for_a_reflector_is_cancel_safe() -> Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn linearizable_reflector_reads_are_cancel_safe() {
-    let server = TestServer::start().await;
-    let client = server.client();
-    let copy = client.reflect(KeyRange::prefix("k")).start();
-    copy.ready().await.unwrap();
-    let puts = Cell::new(0);
-    // Requests the key before the copy has received it.
-    let put = async || {
-        puts.set(puts.get() + 1);
-        server.put("k", &puts.get().to_string()).await;
-    };
-    put().await;
-    let (read, drops) = dropped_everywhere(|| copy.get_linearizable("k"), put).await;
-    assert!(drops >= 1, "{drops}");
-    assert_eq!(read.unwrap().unwrap().value_str(), Some(puts.get().to_string().as_str()));
-}
-
-#[tokio::test(start_paused = true)]
 async fn subscriptions_are_cancel_safe() {
     let server = TestServer::start().await;
     let client = server.client();
@@ -54,21 +34,40 @@ async fn subscriptions_are_cancel_safe() {
     let mut drops = 0;
     for n in 0..50 {
         // Dropped after it is woken once or twice.
-        let (mut taken, last) = tokio::join!(soon(polled(1 + n % 2, changes.next())), server.put("k", "v"));
+        let (mut taken, last) = tokio::join!(soon(polled(1 + n % 2, changes.changed())), server.put("k", "v"));
         loop {
             match taken {
-                Some(item) => match item.unwrap().unwrap() {
-                    SubscriptionItem::Changes(changes) => revisions.push(changes.revision().get()),
-                    other => panic!("{other:?}"),
-                },
+                Some(values) => {
+                    revisions.extend(values.unwrap().values().flatten().map(|pair| pair.mod_revision().get()))
+                }
                 None => drops += 1,
             }
             if revisions.last() == Some(&last.get()) {
                 break;
             }
-            taken = soon(polled(2, changes.next())).await;
+            taken = soon(polled(2, changes.changed())).await;
         }
     }
     assert_eq!(revisions, (2..=51).collect::<Vec<_>>());
     assert!(drops >= 25, "{drops}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn following_is_cancel_safe() {
+    let server = TestServer::start().await;
+    let mut follow = server.client().follow(KeyRange::all());
+    let mut drops = 0;
+    for _ in 0..10 {
+        let written = server.put("k", "v").await;
+        let mut puts = 0;
+        loop {
+            match soon(polled(1, follow.next())).await.map(|update| update.unwrap().unwrap()) {
+                None => drops += 1,
+                Some(Update::Synced(position)) if position.revision() == written => break,
+                update => puts += usize::from(matches!(update, Some(Update::Put(_)))),
+            }
+        }
+        assert_eq!(puts, 1);
+    }
+    assert!(drops >= 1, "{drops}");
 }

@@ -1,6 +1,5 @@
 //! Tests of history by time. The clock of the server is tokio's, which is paused.
 
-mod replay;
 mod restore;
 
 use std::time::Duration;
@@ -70,7 +69,6 @@ async fn moments_outside_of_history_are_refused() {
     server.compact(last).await;
     assert_eq!(history.oldest().await.unwrap().revision, last);
     failed(history.resolve(last.next()).await, ErrorKind::OutsideHistory);
-    failed(history.watch(KeyRange::all(), first).await, ErrorKind::OutsideHistory);
     failed(history.plan_restore(KeyRange::all(), first).await, ErrorKind::OutsideHistory);
 
     let mut scan = history.list(KeyRange::all(), first);
@@ -142,7 +140,8 @@ async fn a_scan_ends_if_another_cluster_answers() {
     for server in [&server, &other] {
         server.client().put_all(numbered(MANY, "x")).await.unwrap();
     }
-    let mut list = server.client().history().list(KeyRange::all(), Moment::Now);
+    let client = server.builder().accept_replaced_cluster().build().unwrap();
+    let mut list = client.history().list(KeyRange::all(), Moment::Now);
     list.next().await.unwrap().unwrap();
     server.network.disconnect();
     server.network.join(other.port());
