@@ -267,7 +267,7 @@ impl<T: Send + Sync + 'static> Term<T> {
             if is_final(&error) || campaign.is_some_and(|campaign| campaign.is_ended_by(&error)) {
                 return Err(error);
             }
-            tracing::warn!(%error, "the controller can't start yet, and tries again");
+            tracing::warn!(error = format_args!("{error:#}"), "the controller can't start yet, and tries again");
             sleep(pauses.after_failure(random)).await;
         }
     }
@@ -453,7 +453,7 @@ async fn compare<V>(copy: &Reflector<V>) {
         match copy.matches_store().await {
             Ok(()) => return,
             // Permanent errors also end the copy.
-            Err(error) => tracing::debug!(%error, "the controller can't compare its copy"),
+            Err(error) => tracing::debug!(error = format_args!("{error:#}"), "the controller can't compare its copy"),
         }
     }
 }

@@ -136,7 +136,7 @@ async fn forward(registered: Reflector<Entry<Endpoint>>, channel: Sender<Change<
             () = channel.closed() => return,
             () = sleep_until(instances.removal_due()) => {}
             changed = changes.changed() => if let Err(error) = changed {
-                return tracing::warn!(%error, "the instances of a service are no longer updated");
+                return tracing::warn!(error = format_args!("{error:#}"), "the instances of a service are no longer updated");
             }
         }
         current = registered.snapshot();

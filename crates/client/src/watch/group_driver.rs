@@ -183,7 +183,7 @@ impl GroupDriver {
             }
             Reaction::RetryElsewhere(None) | Reaction::RetryLater => {}
         }
-        tracing::debug!(%error, watchers = self.group.len(), "watch stream interrupted");
+        tracing::debug!(error = format_args!("{error:#}"), watchers = self.group.len(), "watch stream interrupted");
         let last_heard = connection.and_then(|connection| connection.last_received()).unwrap_or(now);
         self.report_interruption(core, &error, last_heard);
         self.group.broke(error, last_heard, now);

@@ -183,7 +183,7 @@ impl<E: Extension> Store<E> {
             self.renew_checkpoint(target);
             return self.compact_step(max_records);
         }
-        // Before anything is deleted. Batches survive a crash in their order, so no delete is ever forgotten.
+        // Summarize before deleting. Batches survive a crash in their order, so no delete is ever forgotten.
         if view.state().discarded.until != target {
             self.summarize_deletes(&view, target)?;
         }

@@ -26,7 +26,7 @@ impl<E: Extension> Store<E> {
         let discarded = extended.with_floor(base.discarded.floor);
         let mut batch = Batch::default();
         discarded.save_after(&base.discarded, &mut batch);
-        // As durable as a group. Otherwise a crash could keep an index checkpoint without these deletes, and lose this.
+        // Sync it if groups are synced, or a crash could lose it and keep an index checkpoint that lacks these deletes.
         let durability = self.options.durability;
         base.engine.write(batch, durability).map_err(|error| writer.fail(error, durability))?;
         self.publish(PublishedState { discarded, ..PublishedState::clone(base) }, published.extension.clone());

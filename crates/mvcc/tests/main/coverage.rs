@@ -115,3 +115,10 @@ fn a_search_says_when_it_has_reached_its_limit() {
     let coverage = |limit| store.view().coverage(&KeyInterval::from_key("c"), revision(4), limit);
     assert_eq!([2, 3].map(coverage), [Coverage::Undecided, Coverage::Complete]);
 }
+
+#[test]
+fn puts_do_not_write_the_summary() {
+    let store = open(&Disk::new());
+    put(&store, "k");
+    assert_eq!(store.engine().get(Family::Meta, RECORDS[0]).unwrap(), None);
+}

@@ -74,7 +74,8 @@ fn skipping_verification_connects_and_other_errors_explain_why() -> Result<()> {
         (flags(folder.path(), "absent", None), "absent.crt"),
     ] {
         let refused = Tool::new(programs::stentorctl(), &server.endpoint()).with_flags(&flags);
-        let output = refused.run_with(&[&SHORT_TIMEOUTS[..], &["get", "a"]].concat(), "");
+        // These errors are final. A short timeout would only hide them on a busy machine.
+        let output = refused.run_with(&["get", "a", "--command-timeout=100s", "--dial-timeout=100s"], "");
         ensure!(output.code != 0 && output.err.contains(word), "{word}: {output:?}");
     }
     Ok(())

@@ -82,11 +82,14 @@ impl Connector {
             match tokio::task::spawn_blocking(move || Material::read(&tls)).await {
                 Ok(read) => {
                     if let Err(error) = read.and_then(|material| self.renew(material)) {
-                        tracing::warn!(%error, "invalid certificates; using the previous ones");
+                        tracing::warn!(
+                            error = format_args!("{error:#}"),
+                            "invalid certificates; using the previous ones"
+                        );
                     }
                 }
                 // The runtime is shutting down.
-                Err(error) => tracing::debug!(%error, "certificates not read again"),
+                Err(error) => tracing::debug!(error = format_args!("{error:#}"), "certificates not read again"),
             }
         }
         self.loaded.lock().config.clone()

@@ -29,7 +29,7 @@ impl Leadership {
                 applied: local.progress.applied(),
                 applied_elsewhere: local.checksums.applied_elsewhere(),
             });
-            // Before logging, which may block on the same disk.
+            // Publish before logging, which may block on the same disk.
             if !local.is_hung.send_if_modified(|was_hung| std::mem::replace(was_hung, is_hung) != is_hung) {
                 continue;
             }
