@@ -132,7 +132,8 @@ impl DeleteSummary {
                 is_covered
             });
             let mut fitted = Vec::new();
-            Branch::new(&entries).fit(max_bytes.min(u32::MAX as usize), &mut fitted);
+            let root = Branch::new(&entries);
+            root.fit(max_bytes.min(u32::MAX as usize).saturating_sub(root.min_bytes), &mut fitted);
             self = Arc::new(DeleteSummary::of(&fitted));
         }
         self
@@ -174,14 +175,15 @@ impl<'a> Branch<'a> {
         Branch { entries, merged, min_bytes, demand: entries.iter().map(bytes).sum::<usize>() - min_bytes }
     }
 
-    /// Appends entries that cover this branch in at most `max_bytes`, or else a single one.
-    fn fit(&self, max_bytes: usize, out: &mut Vec<Entry<'a>>) {
-        if self.min_bytes + self.demand <= max_bytes {
+    /// Appends entries that cover this branch with at most `granted` bytes beyond its minimum.
+    fn fit(&self, granted: usize, out: &mut Vec<Entry<'a>>) {
+        if self.demand <= granted {
             return out.extend(self.entries);
         }
         let depth = self.merged.key.len();
         let children = self.entries.chunk_by(|a, b| a.key.get(depth) == b.key.get(depth));
         let children: Vec<_> = children.map(Branch::new).collect();
+        let max_bytes = self.min_bytes + granted;
         let Some(spare) = max_bytes.checked_sub(children.iter().map(|child| child.min_bytes).sum()) else {
             return out.push(self.merged);
         };
@@ -192,7 +194,7 @@ impl<'a> Branch<'a> {
         let group_share = fair_share(groups.clone().map(|group| group.iter().map(|child| child.demand).sum()), spare);
         for group in groups {
             let share = fair_share(group.iter().map(|child| child.demand), group_share);
-            group.iter().for_each(|child| child.fit(child.min_bytes + child.demand.min(share), out));
+            group.iter().for_each(|child| child.fit(share, out));
         }
     }
 }
