@@ -19,7 +19,7 @@ pub(super) async fn run(watcher: &Watcher, client: &Client, session: &Session) -
             Update::Put(pair) => (EventType::Put, pair),
             Update::Delete(pair) => (EventType::Delete, pair),
             Update::Gap(gap) if watcher.follow => {
-                eprintln!("Warning: {gap}. The net difference follows.");
+                eprintln!("Warning: {gap}. The net difference follows, without deletes of keys that were never shown.");
                 continue;
             }
             Update::Gap(gap) => return Err(Failure::error(format!("{gap}. With --follow, the watch goes on"))),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_proto::KeyInterval;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::feed::Output;
 use crate::follow::known::Known;
@@ -169,8 +169,10 @@ impl Task {
         let is_possible = match self.has_event(&last).await {
             Err(error) if error.kind() == ErrorKind::Compacted => {
                 // Only the present is left, which contradicts the event unless it is the same or newer.
-                let now = self.read(&last.key, Revision::ZERO).await?;
-                now.is_none_or(|now| now.mod_revision() > last.revision || Some(digest_of(&now)) == last.digest)
+                match self.read(&last.key, Revision::ZERO).await? {
+                    Some(now) => now.mod_revision() > last.revision || Some(digest_of(&now)) == last.digest,
+                    None => last.digest.is_none() || !self.has_vanished(&last.key).await?,
+                }
             }
             checked => checked?,
         };
@@ -183,6 +185,23 @@ impl Task {
             // A deleted key is also missing from a history in which it never existed.
             None if event.digest.is_none() => Ok(self.read(&event.key, event.revision.previous()).await?.is_some()),
             pair => Ok(pair.as_ref().map(digest_of) == event.digest),
+        }
+    }
+
+    /// Returns whether a key that existed at the position is missing, although the store has no change of it since. Stentor
+    /// knows that even of compacted revisions, and so wouldn't end the watch.
+    async fn has_vanished(&mut self, key: &Bytes) -> Result<bool> {
+        let request = self.client.watch(KeyRange::key(key.clone())).after(self.known.position.point);
+        let first = async {
+            let mut watch = request.own_stream().progress().await?;
+            watch.control().request_progress();
+            watch.next().await.transpose()
+        };
+        // etcd may ignore the request.
+        match timeout(LONGEST_PAUSE, first).await {
+            Ok(Ok(Some(WatchItem::Progress(unchanged)))) => Ok(self.read(key, unchanged).await?.is_none()),
+            Ok(Err(error)) if error.kind() != ErrorKind::Compacted => Err(error),
+            _ => Ok(false),
         }
     }
 

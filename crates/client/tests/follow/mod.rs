@@ -114,10 +114,13 @@ async fn a_store_that_went_back_in_time_is_a_gap_if_that_is_evident() {
         // The present contradicts the compacted event.
         ("b=1", "b=2 c=1 z=1 compact", "HistoryReset b=2 c=1"),
         ("a=2", "z=1 z=2 compact", "HistoryReset a=1"),
+        // The key is gone without a delete.
+        ("b=1", "z=1 z=2 z=3 compact", "HistoryReset -b"),
         // Only the list of keys shows it.
         ("b=1 c=1", "b=2 d=1 e=1 z=1 compact", "HistoryReset -c b=2 d=1 e=1"),
         // The same history, in which the event can't be checked any more.
         ("b=1", "b=1 b=2 compact", "b=2"),
+        ("b=1", "b=1 z=1 z=2 compact -b", "-b"),
         ("-a", "-a a=2 compact", "a=2"),
         ("-a", "-a compact b=1", "b=1"),
     ] {
