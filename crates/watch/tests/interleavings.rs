@@ -368,7 +368,7 @@ fn progress_at_a_future_revision_wakes_the_stream() {
         });
         block_on(async {
             let mut stream = WatchStream::open(&hub, StreamOptions::default());
-            stream.create(request("never written", NEWEST));
+            stream.create(request("never written", NEWEST + 1));
             stream.request_progress();
             let mut progress = None;
             while progress.is_none() {
