@@ -1,6 +1,7 @@
 //! Watch streams on the current thread. Each response is checked and discarded.
 
 use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -120,6 +121,8 @@ struct Stream {
 struct StreamState {
     /// Last revision of each watcher, in the order of their ids.
     watchers: RefCell<Vec<i64>>,
+    /// Ids of the cancelled watchers. etcd may cancel one several times.
+    canceled: RefCell<BTreeSet<i64>>,
     /// Id of the first watcher. kine numbers the watchers of all its streams together.
     first_id: Cell<i64>,
     /// Send times of unanswered progress requests.
@@ -326,7 +329,7 @@ impl StreamState {
         let mut response = Response::read(message)?;
         let id = response.watch_id;
         let mut watchers = self.watchers.borrow_mut();
-        seen.canceled += u64::from(response.canceled);
+        seen.canceled += u64::from(response.canceled && self.canceled.borrow_mut().insert(id));
         if response.canceled && seen.allows_compacted && WatchResponse::decode(message)?.compact_revision > 0 {
             return Ok(());
         }
