@@ -17,7 +17,7 @@ use crate::{Client, DecodeError, Entry, Follow, IntoBytes, KeyRange, KeyValue, R
 /// Keys that must be run again.
 pub(super) enum Rerun {
     All,
-    /// All, because changes were missed. The difference lacks a key that a handler created and somebody else deleted.
+    /// All keys, because changes were missed. The difference lacks a key that a handler created and somebody else deleted.
     Gap,
     /// These, unless they have made the write themselves.
     Keys(Vec<Bytes>, WriteId),

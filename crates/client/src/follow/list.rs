@@ -26,9 +26,9 @@ pub(super) struct List {
 /// The values that a list fetches.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Values {
-    /// Those with another revision than the known one.
+    /// Only the values whose revision differs from the known one.
     Changed,
-    /// All, because revisions may have been reused.
+    /// All values, because revisions may have been reused.
     All,
 }
 
