@@ -12,14 +12,16 @@ pub(crate) struct ConnectionState {
     established: AtomicBool,
     used: AtomicBool,
     open: AtomicUsize,
+    /// Wrapping count of the polls of the HTTP library.
+    pub(crate) polls: AtomicUsize,
     pub(crate) unread: UnreadFrames,
     pub(crate) account: MemoryAccount,
 }
 
 impl ConnectionState {
     pub(crate) fn new(account: MemoryAccount) -> ConnectionState {
-        let (established, used, open, unread) = Default::default();
-        ConnectionState { established, used, open, unread, account }
+        let (established, used, open, polls, unread) = Default::default();
+        ConnectionState { established, used, open, polls, unread, account }
     }
 
     pub(crate) fn set_established(&self) {

@@ -5,6 +5,7 @@ pub(crate) mod requests;
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use hyper::service::service_fn;
@@ -85,6 +86,7 @@ pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: 
             // The calls were polled before the connection, so frames that are still counted were discarded, unless a
             // stream is parked.
             state.unread.settle();
+            state.polls.fetch_add(1, Relaxed);
             let polled = connection.as_mut().poll(cx);
             unread.set(state.unread.bytes());
             polled

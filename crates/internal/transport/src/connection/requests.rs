@@ -1,7 +1,7 @@
 //! Runs the requests of a connection in the connection's own task; see docs/design/decisions/0010.
 //!
-//! Each turn polls all requests that are ready, and then the connection, so that the output of the requests leaves in
-//! one write.
+//! Each turn polls requests that are ready, and then the connection, so that their output leaves in one write. A round
+//! has as many turns as it takes to poll all of them.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -13,6 +13,7 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use tokio::task::coop::has_budget_remaining;
 use tokio::task::unconstrained;
 
 use crate::client::{BLOCKED_ROUNDS, WorkAccount};
@@ -22,8 +23,12 @@ use crate::connection::busy::BusyHandle;
 /// transfer 64 KiB.
 const MAX_TURNS: usize = 4;
 
-/// Number of polls that a request needs to send a frame. One more within a turn means that it has got new work.
-const POLLS_PER_TURN: u32 = 2;
+/// Number of polls that a request needs to send a frame. One more within a round means that it has got new work.
+const POLLS_PER_ROUND: u32 = 2;
+
+/// Number of polls of requests after which a turn sends their output. The output of a thousand streams at once would
+/// overflow the socket, and wait in memory where no stream notices that it is late.
+const POLLS_PER_TURN: u32 = 64;
 
 /// Collects the requests that hyper starts on a connection, and what they start in turn.
 #[derive(Clone, Default)]
@@ -46,7 +51,7 @@ pub(super) struct Requests {
     begun: Begun,
     busy: BusyHandle,
     running: FuturesUnordered<Request>,
-    turn: Arc<Turn>,
+    round: Arc<Round>,
     wakes: Arc<Wakes>,
     of_connection: Waker,
     of_requests: Waker,
@@ -63,7 +68,7 @@ impl Requests {
             begun,
             busy,
             running: FuturesUnordered::new(),
-            turn: Arc::default(),
+            round: Arc::default(),
             wakes,
             of_connection,
             of_requests,
@@ -84,13 +89,7 @@ impl Requests {
         let permit = ready!(self.busy.poll_ready(cx));
         self.wakes.begin(cx);
         for _ in 0..MAX_TURNS {
-            self.turn.begin();
-            // `FuturesUnordered` may stop early and ask for another poll if requests wake themselves, as they do when
-            // they send data.
-            while !self.turn.is_over.load(Ordering::Relaxed) && self.wakes.take(REQUESTS) {
-                let mut cx = Context::from_waker(&self.of_requests);
-                while let Poll::Ready(Some(())) = self.running.poll_next_unpin(&mut cx) {}
-            }
+            let rounds = self.poll_requests();
             if self.wakes.take(CONNECTION) {
                 let mut cx = Context::from_waker(&self.of_connection);
                 if let Poll::Ready(output) = connection.as_mut().poll(&mut cx) {
@@ -99,13 +98,17 @@ impl Requests {
             }
             let begun = std::mem::take(&mut *self.begun.0.lock());
             if !begun.is_empty() {
-                self.running.extend(begun.into_iter().map(|future| Request::new(future, self.turn.clone())));
+                self.running.extend(begun.into_iter().map(|future| Request::new(future, self.round.clone())));
                 self.of_requests.wake_by_ref();
             }
-            WorkAccount::count_rounds(1);
+            WorkAccount::count_rounds(rounds);
             if self.wakes.end() {
                 WorkAccount::count_rounds(BLOCKED_ROUNDS);
                 return Poll::Pending;
+            }
+            // The socket takes nothing without budget, so another turn would only pile up frames.
+            if !has_budget_remaining() {
+                break;
             }
         }
         // Yields to other threads: a busy connection would delay them by milliseconds (docs/design/decisions/0011).
@@ -116,6 +119,25 @@ impl Requests {
         self.busy.enqueue(cx);
         Poll::Pending
     }
+
+    /// Polls the requests for one turn. Returns the number of rounds that it has completed, 0 or 1.
+    fn poll_requests(&mut self) -> u64 {
+        self.round.polls_in_turn.store(0, Ordering::Relaxed);
+        // `FuturesUnordered` stops early and asks for another poll if requests wake themselves, as they do when they
+        // send data.
+        while !self.round.is_over.load(Ordering::Relaxed) {
+            if self.round.polls_in_turn.load(Ordering::Relaxed) >= POLLS_PER_TURN {
+                return 0;
+            }
+            if !self.wakes.take(REQUESTS) {
+                break;
+            }
+            let mut cx = Context::from_waker(&self.of_requests);
+            while let Poll::Ready(Some(())) = self.running.poll_next_unpin(&mut cx) {}
+        }
+        self.round.begin();
+        1
+    }
 }
 
 impl Drop for Requests {
@@ -125,35 +147,35 @@ impl Drop for Requests {
     }
 }
 
-/// Ends the polling of requests when one of them comes round again. They are polled in the order of their wakeups, so all
+/// A round ends when one of the requests comes up again. They are polled in the order of their wakeups, so all
 /// that were ready have run by then.
 ///
-/// Waiting until none is ready wouldn't do: a writer on another core can wake watch streams as fast as they are polled,
-/// and their frames would pile up unsent.
+/// Waiting until none is ready wouldn't do: a writer on another core can wake watch streams as fast as they are polled.
 #[derive(Default)]
-struct Turn {
+struct Round {
     number: AtomicU32,
     is_over: AtomicBool,
+    polls_in_turn: AtomicU32,
 }
 
-impl Turn {
+impl Round {
     fn begin(&self) {
         self.number.fetch_add(1, Ordering::Relaxed);
         self.is_over.store(false, Ordering::Relaxed);
     }
 }
 
-/// A request that counts its polls in each turn.
+/// A request that counts its polls in each round.
 struct Request {
     future: BoxFuture<'static, ()>,
-    turn: Arc<Turn>,
-    last_turn: u32,
+    round: Arc<Round>,
+    last_round: u32,
     polls: u32,
 }
 
 impl Request {
-    fn new(future: BoxFuture<'static, ()>, turn: Arc<Turn>) -> Request {
-        Request { future, turn, last_turn: 0, polls: 0 }
+    fn new(future: BoxFuture<'static, ()>, round: Arc<Round>) -> Request {
+        Request { future, round, last_round: 0, polls: 0 }
     }
 }
 
@@ -161,11 +183,12 @@ impl Future for Request {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let turn = self.turn.number.load(Ordering::Relaxed);
-        self.polls = if self.last_turn == turn { self.polls + 1 } else { 1 };
-        self.last_turn = turn;
-        if self.polls > POLLS_PER_TURN {
-            self.turn.is_over.store(true, Ordering::Relaxed);
+        let round = self.round.number.load(Ordering::Relaxed);
+        self.polls = if self.last_round == round { self.polls + 1 } else { 1 };
+        self.last_round = round;
+        self.round.polls_in_turn.fetch_add(1, Ordering::Relaxed);
+        if self.polls > POLLS_PER_ROUND {
+            self.round.is_over.store(true, Ordering::Relaxed);
         }
         self.future.as_mut().poll(cx)
     }

@@ -66,19 +66,25 @@ impl Listener for One {
     }
 }
 
-/// Sends an event of typical size on each of 100 streams of one connection. h2 would write each frame separately if the
-/// stream supported vectored writes.
+/// h2 flushes after each frame of more than 1 KiB, and would do so after smaller ones if the stream had vectored writes.
 #[tokio::test]
-async fn small_frames_are_written_together() {
+async fn frames_of_many_streams_are_written_together() {
+    for event_bytes in [345, 2_000] {
+        let writes = writes_of_an_event(event_bytes).await;
+        assert!(writes <= 20, "{writes} writes for frames of {event_bytes} bytes");
+    }
+}
+
+/// Sends an event on each of 100 streams of one connection.
+async fn writes_of_an_event(event_bytes: usize) -> usize {
     const STREAMS: usize = 100;
-    const EVENT: usize = 345;
     let (fire, fired) = watch::channel(false);
     let app = app(move |_| {
         let mut fired = fired.clone();
         async move {
             grpc_response(Body::from_stream(async_stream::stream! {
                 let _ = fired.wait_for(|fired| *fired).await;
-                yield Ok::<_, io::Error>(Bytes::from(vec![1; EVENT]));
+                yield Ok::<_, io::Error>(Bytes::from(vec![1; event_bytes]));
                 std::future::pending::<()>().await;
             }))
         }
@@ -88,7 +94,8 @@ async fn small_frames_are_written_together() {
     let (client, stream) = tokio::io::duplex(1 << 20);
     harness.server.serve(One(Some(Counted { stream, writes: Arc::clone(&writes) })), app);
 
-    let (mut send, connection) = h2::client::handshake(client).await.unwrap();
+    let (mut send, connection) =
+        h2::client::Builder::new().initial_connection_window_size(1 << 20).handshake::<_, Bytes>(client).await.unwrap();
     tokio::spawn(connection);
     let mut bodies = Vec::new();
     for _ in 0..STREAMS {
@@ -100,12 +107,11 @@ async fn small_frames_are_written_together() {
     fire.send(true).unwrap();
     for body in &mut bodies {
         let mut got = 0;
-        while got < EVENT {
+        while got < event_bytes {
             got += body.data().await.unwrap().unwrap().len();
         }
     }
-    let used = writes.load(Relaxed) - before;
-    assert!(used <= STREAMS / 5, "{used} writes for {STREAMS} small frames");
+    writes.load(Relaxed) - before
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
@@ -54,8 +55,8 @@ pub(crate) struct ServerIo {
     stream: Box<dyn ByteStream>,
     /// Bytes that were not written to the stream yet.
     gathered: BytesMut,
-    /// True if a flush was delayed, so that the next one must write.
-    has_waited: bool,
+    /// The [poll](ConnectionState::polls) whose flushes were delayed. One in a later poll must write.
+    delayed_in: Option<usize>,
     /// Charge for the calls that have begun since a write had to wait. `None` after a complete flush.
     backlog: Option<Charge>,
     reading: Reading,
@@ -72,7 +73,7 @@ impl ServerIo {
         ServerIo {
             stream,
             gathered: BytesMut::new(),
-            has_waited: false,
+            delayed_in: None,
             backlog: None,
             reading: Reading::Preface(0),
             writing: FrameScanner::default(),
@@ -86,10 +87,13 @@ impl ServerIo {
     /// Returns whether to delay a flush, so that other streams can add their frames.
     fn delays_flush(&mut self, cx: &mut Context<'_>) -> bool {
         let others = self.gathered.len() >= MUCH_BYTES || self.state.open_streams() > 1;
-        if self.has_waited || !others || !matches!(self.reading, Reading::Http2(_)) {
+        if self.gathered.is_empty() || !others || !matches!(self.reading, Reading::Http2(_)) {
             return false;
         }
-        self.has_waited = true;
+        let poll = self.state.polls.load(Relaxed);
+        if *self.delayed_in.get_or_insert(poll) != poll {
+            return false;
+        }
         // A task that wakes itself goes to the end of the scheduler's queue. hyper flushes again when it is polled
         // next.
         cx.waker().wake_by_ref();
@@ -232,7 +236,7 @@ impl AsyncWrite for ServerIo {
         ready!(this.poll_drain(cx))?;
         // Frees the buffer, so that an idle connection uses no memory for it.
         this.gathered = BytesMut::new();
-        this.has_waited = false;
+        this.delayed_in = None;
         this.backlog = None;
         Pin::new(&mut this.stream).poll_flush(cx)
     }
