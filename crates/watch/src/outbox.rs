@@ -3,7 +3,7 @@
 //! A response is `WatchResponse { header, watch_id, ..., events }`. An event is the same for all watchers and was
 //! encoded when it was written to the store. Only the head of some ten bytes differs, so delivering an event is a copy.
 
-use prost::encoding::encode_varint;
+use prost::encoding::{encode_varint, encoded_len_varint};
 use stentor_mvcc::{ChangeId, Record};
 
 /// Receives the encoded responses of a stream. A transport adds its own framing.
@@ -100,9 +100,9 @@ impl<'a> EncodedEvent<'a> {
 
     /// Returns the encoded length of an event. `previous` is the size of its previous pair in bytes.
     pub(crate) fn len_with(record: &Record, previous: Option<usize>) -> usize {
-        let (head, previous_head) = EncodedEvent::heads(record, previous);
-        let heads = usize::from(head.len) + usize::from(previous_head.len);
-        heads + record.encoded_pair().len() + previous.unwrap_or(0)
+        let field = |len: usize| 1 + encoded_len_varint(len as u64) + len;
+        let kind = if record.is_delete() { DELETE_TYPE.len() } else { 0 };
+        field(kind + field(record.encoded_pair().len()) + previous.map_or(0, field))
     }
 
     /// Returns the encoded bytes that precede the key-value pair and the previous pair.

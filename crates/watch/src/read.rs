@@ -1,5 +1,6 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use prost::Message;
 use stentor_mvcc::{ChangeId, Coverage, Error, Record};
@@ -108,7 +109,7 @@ impl Read {
                     };
                     let first = changes.records().find(is_missing);
                     let _reading = first.map(|first| self.hub.chunks.read_lock(first.id.revision, None).lock());
-                    read_prev_kvs(&*history, &self.prev_kvs, changes.records(), enough, watcher.is_some())
+                    read_prev_kvs(&*history, &self.prev_kvs, &chunk, changes.records(), enough, watcher.is_some())
                 });
                 Found::PrevKvs { watcher, chunk, result }
             }
@@ -172,6 +173,7 @@ pub(crate) fn is_creation(record: &Record) -> bool {
 fn read_prev_kvs<'r>(
     history: &dyn HistoryView,
     cache: &PrevKvCache,
+    chunk: &Chunk,
     records: impl Iterator<Item = &'r Record>,
     enough: usize,
     whole_revisions: bool,
@@ -184,6 +186,16 @@ fn read_prev_kvs<'r>(
         let may_end = !whole_revisions || found.last().is_none_or(|(last, _)| last.revision != record.id.revision);
         if bytes >= enough && may_end && !found.is_empty() {
             break;
+        }
+        // Set if only the size is needed.
+        let size = (bytes > enough + PIECE_BYTES).then(|| chunk.prev_size(record));
+        if let Some(size @ 1..) = size.map(|size| size.load(Relaxed) as usize)
+            && ensure_kept(history, record.id.revision).is_ok()
+        {
+            ahead.next();
+            bytes += size;
+            found.push((record.id, PrevKv::Size(size)));
+            continue;
         }
         let cached = cache.get(record.id);
         // The first few pairs tell how large the others will be.
@@ -199,13 +211,16 @@ fn read_prev_kvs<'r>(
             Some(pair) => Some(pair),
             None => previous(history, record)?.map(|pair| pair.encode_to_vec().into()),
         };
-        let prev_kv = match pair {
-            None => PrevKv::Absent,
-            Some(pair) if bytes <= enough + PIECE_BYTES => {
+        let prev_kv = match (pair, size) {
+            (None, _) => PrevKv::Absent,
+            (Some(pair), None) => {
                 cache.insert(record.id, pair.clone());
                 PrevKv::Pair(pair)
             }
-            Some(pair) => PrevKv::Size(pair.len()),
+            (Some(pair), Some(size)) => {
+                size.store(pair.len() as u32, Relaxed);
+                PrevKv::Size(pair.len())
+            }
         };
         bytes += prev_kv.pair_len().unwrap_or(0);
         found.push((record.id, prev_kv));
@@ -271,9 +286,11 @@ mod tests {
         let view = store.view();
         let records: Vec<_> = view.history(first, view.revision()).unwrap().map(Result::unwrap).collect();
         assert_eq!(records.len(), 40);
+        let chunk = Chunk::new(first, view.revision(), records.clone().into());
         let read = |from: usize, whole_revisions| {
             let found =
-                read_prev_kvs(&view, &PrevKvCache::new(0), records[from..].iter(), 32_000, whole_revisions).unwrap();
+                read_prev_kvs(&view, &PrevKvCache::new(0), &chunk, records[from..].iter(), 32_000, whole_revisions)
+                    .unwrap();
             let kept = found.iter().filter(|(_, prev_kv)| matches!(prev_kv, PrevKv::Pair(_))).count();
             (found.len(), kept)
         };

@@ -1,5 +1,6 @@
 //! Consecutive revisions of history in memory, from which events are delivered.
 
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -36,6 +37,8 @@ pub(crate) struct Chunk {
     bytes: usize,
     /// Positions of the records, sorted by key, then position. Built on first use.
     by_key: OnceLock<Vec<u32>>,
+    /// See [`Chunk::prev_size`]. Allocated on first use.
+    prev_sizes: OnceLock<Box<[AtomicU32]>>,
 }
 
 /// The key-value pair that a change replaced, for watchers with `prev_kv`.
@@ -145,6 +148,7 @@ impl Chunk {
             outline: None,
             bytes,
             by_key: OnceLock::new(),
+            prev_sizes: OnceLock::new(),
         }
     }
 
@@ -182,6 +186,13 @@ impl Chunk {
     /// Returns the record at a position, or `None` beyond the end.
     pub(crate) fn get(&self, position: u32) -> Option<&Record> {
         self.records.get(position as usize)
+    }
+
+    /// Returns the encoded size of the pair that one of the records has replaced, which is 0 until someone stores it.
+    /// A large response starts with its length, and only its first watcher should have to read all pairs for that.
+    pub(crate) fn prev_size(&self, record: &Record) -> &AtomicU32 {
+        let sizes = self.prev_sizes.get_or_init(|| self.records.iter().map(|_| AtomicU32::new(0)).collect());
+        &sizes[self.position_of(record.id) as usize]
     }
 
     /// Returns the position of the first record at or after `id`.

@@ -126,14 +126,13 @@ impl Chunks {
 
     /// Returns the previous key-value pairs of changes, up to the first one that has to be read from history. Beyond
     /// `piece` bytes of events the size of a pair is sufficient, since those events are encoded later.
-    pub(super) fn prev_kvs(&self, changes: Events<'_>, piece: usize) -> Vec<PrevKv> {
+    pub(super) fn prev_kvs(&self, changes: Events<'_>, piece: usize) -> impl Iterator<Item = PrevKv> {
         let mut bytes = 0;
-        let known = changes.records().map_while(|record| {
+        changes.records().map_while(move |record| {
             let prev_kv = self.prev_kv(record)?;
             bytes += EncodedEvent::len_with(record, prev_kv.pair_len());
             (bytes > piece || !matches!(prev_kv, PrevKv::Size(_))).then_some(prev_kv)
-        });
-        known.collect()
+        })
     }
 
     fn prev_kv(&self, record: &Record) -> Option<PrevKv> {

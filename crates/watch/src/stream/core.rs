@@ -368,7 +368,12 @@ impl Core {
 
     fn release_history(&mut self) {
         self.chunks.release();
-        self.encoder.release();
+        // The next victims may get the same events. A slow client never holds them beside another response.
+        let is_shared = self.synced.victims() > 0 && self.output.is_between_responses();
+        self.encoder.release_selection();
+        if !is_shared && !self.output.needs_events() {
+            self.encoder.release();
+        }
     }
 
     /// Sends responses until the outbox is full or there is nothing to do.
@@ -377,7 +382,7 @@ impl Core {
         for _ in 0..MAX_STEPS {
             self.ensure_intact()?;
             if self.output.unsent_bytes() > 0 {
-                self.output.flush(out);
+                self.output.flush(self.encoder.events(), out);
             }
             if self.output.unsent_bytes() > 0 || out.room() == 0 {
                 return Ok(Next::Full);

@@ -62,6 +62,16 @@ struct Content {
 }
 
 impl Encoder {
+    /// Returns the encoded events that were selected last.
+    pub(super) fn events(&self) -> &[u8] {
+        &self.events
+    }
+
+    /// Releases the memory for selecting, which grows with the size of a revision.
+    pub(super) fn release_selection(&mut self) {
+        self.selection = Selection::default();
+    }
+
     /// Releases the encoded events.
     pub(super) fn release(&mut self) {
         let header = std::mem::take(&mut self.header);
@@ -106,7 +116,8 @@ impl Encoder {
         chunk.select(&watcher.span, (from, to), response_bytes, options, selection);
         let mut known = None;
         if options.prev_kv() {
-            let mut prev_kvs = chunks.prev_kvs(Events::new(chunk, &selection.positions, None)?, PIECE_BYTES);
+            let mut prev_kvs: Vec<_> =
+                chunks.prev_kvs(Events::new(chunk, &selection.positions, None)?, PIECE_BYTES).collect();
             if prev_kvs.len() < selection.positions.len()
                 && !truncate_to_known(chunk, selection, &mut prev_kvs, response_bytes)?
             {
@@ -180,7 +191,7 @@ fn truncate_to_known(
 fn pack(events: Events<'_>, to: Revision, response_bytes: usize, out: &mut Vec<u8>) -> Result<Selected, InternalError> {
     out.clear();
     // Growing step by step would copy everything once more.
-    out.reserve(events.encoded_len().min(PIECE_BYTES));
+    out.reserve_exact(events.encoded_len().min(PIECE_BYTES));
     let mut packed: Option<EventRange> = None;
     // The events before the current revision.
     let mut whole: Option<EventRange> = None;

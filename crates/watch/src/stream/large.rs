@@ -72,9 +72,17 @@ impl LargeResponse {
         let mut positions = self.positions(&chunk, enough);
         let mut known = None;
         if self.remaining.options.prev_kv() {
-            let prev_kvs = chunks.prev_kvs(Events::new(&chunk, &positions, None)?, usize::MAX);
-            let bytes: usize = prev_kvs.iter().filter_map(PrevKv::pair_len).sum();
+            let mut prev_kvs = Vec::new();
+            let mut bytes = 0;
+            for prev_kv in chunks.prev_kvs(Events::new(&chunk, &positions, None)?, usize::MAX) {
+                bytes += prev_kv.pair_len().unwrap_or(0);
+                prev_kvs.push(prev_kv);
+                if bytes >= enough {
+                    break;
+                }
+            }
             if prev_kvs.len() < positions.len() && bytes < enough {
+                let enough = enough.max(chunks.read_ahead_bytes());
                 return Err(Stop::Read(chunks.read(Request::PrevKvs { watcher: None, chunk, positions, enough })));
             }
             positions.truncate(prev_kvs.len());

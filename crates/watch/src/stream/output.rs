@@ -25,6 +25,8 @@ pub(super) struct Output {
     /// Encoded bytes that the outbox had no room for. `sent` of them were sent since.
     unsent: Vec<u8>,
     sent: usize,
+    /// Number of bytes at the end of the encoder's events that follow `unsent`. The encoder must keep them.
+    unsent_events: usize,
     /// The rest of a response that is too large to be encoded at once.
     large: Option<Box<LargeResponse>>,
     /// Reason why the stream can't continue, if any.
@@ -38,6 +40,7 @@ impl Output {
     pub(super) fn fail(&mut self, error: StreamError) {
         self.unsent = Vec::new();
         self.sent = 0;
+        self.unsent_events = 0;
         self.large = None;
         self.error.get_or_insert(error);
     }
@@ -60,7 +63,12 @@ impl Output {
 
     /// Returns the number of encoded bytes that wait for room.
     pub(super) fn unsent_bytes(&self) -> usize {
-        self.unsent.len() - self.sent
+        self.unsent.len() - self.sent + self.unsent_events
+    }
+
+    /// Returns whether the encoder's events were sent only in part.
+    pub(super) fn needs_events(&self) -> bool {
+        self.unsent_events > 0
     }
 
     /// Returns whether the last response was sent completely.
@@ -68,18 +76,17 @@ impl Output {
         self.unsent_bytes() == 0 && self.large.is_none()
     }
 
-    /// Moves unsent bytes to the outbox, as many as it has room for.
-    pub(super) fn flush(&mut self, out: &mut dyn Outbox) {
-        let len = out.room().min(self.unsent_bytes());
-        out.put(&self.unsent[self.sent..self.sent + len]);
-        self.sent += len;
-        if self.unsent_bytes() == 0 {
+    /// Moves unsent bytes to the outbox, as many as it has room for. `events` are those of the last [`Output::send`].
+    pub(super) fn flush(&mut self, events: &[u8], out: &mut dyn Outbox) {
+        self.sent += put_some(&self.unsent[self.sent..], out);
+        if self.sent == self.unsent.len() {
             self.unsent = Vec::new();
             self.sent = 0;
+            self.unsent_events -= put_some(&events[events.len() - self.unsent_events..], out);
         }
     }
 
-    /// Sends an encoded response. What doesn't fit into the outbox is buffered.
+    /// Sends an encoded response, as far as it fits into the outbox.
     pub(super) fn send(&mut self, head: &[u8], events: &[u8], out: &mut dyn Outbox) {
         out.begin(head.len() + events.len());
         if out.room() >= head.len() + events.len() {
@@ -87,9 +94,10 @@ impl Output {
             out.put(events);
             return;
         }
-        self.unsent = [head, events].concat();
+        self.unsent = head.to_vec();
         self.sent = 0;
-        self.flush(out);
+        self.unsent_events = events.len();
+        self.flush(events, out);
     }
 
     pub(super) fn send_message(&mut self, response: &WatchResponse, out: &mut dyn Outbox) {
@@ -115,8 +123,17 @@ impl Output {
         if !piece.is_empty() {
             self.unsent = piece;
             self.sent = 0;
-            self.flush(out);
+            self.flush(&[], out);
         }
         Ok(true)
     }
+}
+
+/// Puts as many bytes as there is room for, and returns their number.
+fn put_some(bytes: &[u8], out: &mut dyn Outbox) -> usize {
+    let len = out.room().min(bytes.len());
+    if len > 0 {
+        out.put(&bytes[..len]);
+    }
+    len
 }

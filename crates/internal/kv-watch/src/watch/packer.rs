@@ -44,11 +44,12 @@ impl Packer {
         Some(frame.freeze())
     }
 
+    /// Makes room for the whole frame at once, since growing step by step would copy it again.
     fn reserve(&mut self, len: usize) {
-        if self.bytes.capacity() == 0 {
+        if self.bytes.capacity() < self.bytes.len() + len.min(self.room()) {
             // A frame keeps its whole buffer until it is sent, but the memory budget counts only its length.
             let alike = (2 * self.last).clamp(SMALL_BYTES, FRAME_BYTES + OVERHANG_BYTES);
-            self.bytes.reserve(alike.max(len.min(FRAME_BYTES)));
+            self.bytes.reserve(alike.saturating_sub(self.bytes.len()).max(len.min(self.room())));
         }
     }
 }
@@ -65,6 +66,7 @@ impl Outbox for Packer {
     }
 
     fn put(&mut self, bytes: &[u8]) {
+        self.reserve(bytes.len());
         self.bytes.extend_from_slice(bytes);
     }
 }
