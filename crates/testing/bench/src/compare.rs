@@ -67,8 +67,21 @@ impl Servers {
         }
     }
 
-    /// Runs rounds of a row, each on newly started servers. Failed rounds don't affect the others.
+    /// Measures a row. If its load depends on the speed of the server, measures it again at half of the peer's rates.
     pub(crate) async fn compare(&self, row: &Row, size: Size, rounds: u32) -> Outcome {
+        let mut outcome = self.rounds(row, size, rounds, &Figures::default()).await;
+        if row.is_closed_loop && !outcome.peer.0.is_empty() {
+            let equal = self.rounds(row, size, rounds, &outcome.peer).await;
+            outcome.server.add_equal_rates(equal.server);
+            outcome.peer.add_equal_rates(equal.peer);
+            outcome.failures.extend(equal.failures);
+            outcome.remarks.extend(equal.remarks);
+        }
+        outcome
+    }
+
+    /// Runs rounds of a row, each on newly started servers. Failed rounds don't affect the others.
+    async fn rounds(&self, row: &Row, size: Size, rounds: u32, sustained: &Figures) -> Outcome {
         let mut ours = Rounds::default();
         let mut theirs = Rounds::default();
         let mut sides = vec![("server", self.server.as_deref(), &mut ours)];
@@ -79,7 +92,7 @@ impl Servers {
         for round in 1..=rounds {
             for (side, binary, rounds) in &mut sides {
                 let start = Instant::now();
-                let result = self.round(row, size, *binary).await;
+                let result = self.round(row, size, *binary, sustained).await;
                 eprintln!("{}, {side}, round {round}: {:.1?}", row.name, start.elapsed());
                 rounds.add(&format!("{side}, round {round}"), result, *side == "peer");
             }
@@ -92,7 +105,7 @@ impl Servers {
         Outcome { row: row.name.to_owned(), server, peer, failures, remarks: theirs.remarks }
     }
 
-    async fn round(&self, row: &Row, size: Size, binary: Option<&Path>) -> Result<Figures> {
+    async fn round(&self, row: &Row, size: Size, binary: Option<&Path>, sustained: &Figures) -> Result<Figures> {
         let mut target = match (binary.zip(self.server.as_deref()), self.endpoint) {
             (Some((binary, _)), _) if self.kine.as_deref() == Some(binary) => Target::on_database(binary, true)?,
             (Some((binary, stentor)), _) => Target::start(binary, row.setup, stentor).await?,
@@ -102,6 +115,7 @@ impl Servers {
             }
             (None, None) => bail!("there is no server"),
         };
+        target.sustained = sustained.clone();
         let steal = Steal::start()?;
         let mut figures = row.run(&mut target, size).await?;
         figures.push(STOLEN, Unit::Ratio, steal.share()?);

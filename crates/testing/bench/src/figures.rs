@@ -9,6 +9,10 @@ use crate::load::latency::Latency;
 use crate::load::watchers::Delivery;
 use crate::target::Used;
 
+/// Suffixes of the names of figures; see [`Figures::add_equal_rates`].
+const AT_FULL_LOAD: &str = ", at full load";
+const AT_EQUAL_RATES: &str = ", at equal rates";
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Unit {
@@ -147,6 +151,15 @@ impl Figures {
         self.push("events expected", Unit::Count, delivery.expected as f64);
         self.exactly("events received", delivery.received, delivery.expected);
         self.exactly("events out of order or twice", delivery.disordered, 0);
+    }
+
+    /// Adds the figures of the same load at equal rates. Its latencies and memory take the place of those at full load.
+    pub(crate) fn add_equal_rates(&mut self, mut equal: Figures) {
+        let is_replaced =
+            |figure: &Figure| matches!(figure.unit, Unit::Micros | Unit::Bytes) && !figure.name.contains("CPU");
+        self.0.iter_mut().filter(|figure| is_replaced(figure)).for_each(|figure| figure.name += AT_FULL_LOAD);
+        equal.0.iter_mut().filter(|figure| !is_replaced(figure)).for_each(|figure| figure.name += AT_EQUAL_RATES);
+        self.0.append(&mut equal.0);
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<&Figure> {

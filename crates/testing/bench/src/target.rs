@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use crate::account::{self, Cpu};
 use crate::certificates::Certificates;
 use crate::database::Database;
+use crate::figures::Figures;
 use crate::load::TIMEOUT;
 use crate::load::connection::{Call, Endpoint};
 use crate::load::users::Administrator;
@@ -56,6 +57,8 @@ pub(crate) struct Target {
     /// Stentor's binary, for relays in front of this server.
     relay_binary: Option<PathBuf>,
     pub(crate) is_stentor: bool,
+    /// What the peer has sustained at full load, if this round offers both servers the same rates.
+    pub(crate) sustained: Figures,
     /// Keeps the servers' files.
     _certificates: Option<Certificates>,
     /// Keeps the slow links between the servers open.
@@ -142,6 +145,11 @@ impl Target {
 
     pub(crate) fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
+    }
+
+    /// Returns the rate to offer in the load that yields the figure `rate`, or `None` for full load.
+    pub(crate) fn offered(&self, rate: &str) -> Option<f64> {
+        Some(self.sustained.get(rate)? / 2.0)
     }
 
     /// Moves the leader of a cluster to the front.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use futures::future::try_join_all;
 use h2::client::ResponseFuture;
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
@@ -14,7 +15,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use serde::Deserialize;
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, copy_bidirectional_with_sizes, duplex};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, DuplexStream, copy_bidirectional_with_sizes, duplex};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::task::spawn_local;
@@ -38,6 +39,8 @@ pub(crate) enum Protocol {
     Grpc,
     /// Like [`Protocol::Grpc`], but requests that are ready together share a system call, as in Go's gRPC client.
     GrpcBatched,
+    /// Like [`Protocol::Grpc`], but reads many frames with one system call.
+    GrpcBuffered,
     /// gRPC with the initial windows of HTTP/2, like clients without settings of their own.
     GrpcWithSmallWindows,
     /// The JSON gateway over HTTP/1.1, with one request at a time.
@@ -91,6 +94,9 @@ impl Connection {
         socket.set_nodelay(true)?;
         let requests = match &endpoint.tls {
             None if protocol == Protocol::GrpcBatched => Requests::start(batched(socket), protocol).await?,
+            None if protocol == Protocol::GrpcBuffered => {
+                Requests::start(BufReader::with_capacity(128 << 10, socket), protocol).await?
+            }
             None => Requests::start(socket, protocol).await?,
             Some(config) => {
                 let alpn = if protocol == Protocol::Json { "http/1.1" } else { "h2" };
@@ -102,13 +108,11 @@ impl Connection {
         Ok(Connection { requests, endpoint: endpoint.clone() })
     }
 
-    /// Opens `count` connections, spread over the endpoints.
+    /// Opens `count` connections at once, spread over the endpoints.
     pub(crate) async fn open_many(endpoints: &[Endpoint], count: usize, protocol: Protocol) -> Result<Vec<Connection>> {
-        let mut connections = Vec::new();
-        for endpoint in endpoints.iter().cycle().take(count) {
-            connections.push(Connection::open(endpoint, protocol).await?);
-        }
-        Ok(connections)
+        let dials = endpoints.iter().cycle().take(count).cloned();
+        let dials = dials.map(|endpoint| spawn_local(async move { Connection::open(&endpoint, protocol).await }));
+        try_join_all(dials).await?.into_iter().collect()
     }
 
     /// Prepares calls of a method, such as `KV/Put`, or of a path of the JSON gateway.

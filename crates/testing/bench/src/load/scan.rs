@@ -11,14 +11,18 @@ pub(crate) struct Frames {
 
 impl Frames {
     /// Adds bytes and calls `each` with every completed message.
-    pub(crate) fn push(&mut self, bytes: &[u8], each: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        if self.begun.is_empty() {
-            self.begun.extend_from_slice(split(bytes, each)?);
-        } else {
-            self.begun.extend_from_slice(bytes);
-            let used = self.begun.len() - split(&self.begun, each)?.len();
-            self.begun.drain(..used);
+    pub(crate) fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+        // Copies no more than the incomplete message lacks.
+        while !self.begun.is_empty() && !bytes.is_empty() {
+            let length = self.begun.first_chunk().map_or(0, |&[_, a, b, c, d]| u32::from_be_bytes([a, b, c, d]));
+            let (lacking, rest) = bytes.split_at(bytes.len().min(5 + length as usize - self.begun.len()));
+            self.begun.extend_from_slice(lacking);
+            bytes = rest;
+            if split(&self.begun, &mut each)?.is_empty() {
+                self.begun.clear();
+            }
         }
+        self.begun.extend_from_slice(split(bytes, each)?);
         Ok(())
     }
 }
@@ -43,6 +47,7 @@ enum Value<'a> {
 use Value::{Bytes, Number};
 
 /// Removes the first field from a message, and returns its number and content.
+#[inline(always)]
 fn field<'a>(message: &mut &'a [u8]) -> Result<Option<(u64, Value<'a>)>> {
     if message.is_empty() {
         return Ok(None);
@@ -59,10 +64,11 @@ fn field<'a>(message: &mut &'a [u8]) -> Result<Option<(u64, Value<'a>)>> {
     Ok(Some((tag >> 3, value)))
 }
 
+#[inline(always)]
 fn varint(bytes: &mut &[u8]) -> Result<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
-        let &byte = bytes.split_off_first().context("a message ends within a number")?;
+        let Some(&byte) = bytes.split_off_first() else { bail!("a message ends within a number") };
         value |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
             return Ok(value);
@@ -114,7 +120,8 @@ impl<'a> Response<'a> {
                 Some((2, Number(id))) => response.watch_id = id,
                 Some((3, Number(created))) => response.created = created != 0,
                 Some((4, Number(canceled))) => response.canceled = canceled != 0,
-                Some((11, _)) if response.events.is_empty() => response.events = from_here,
+                // Both servers encode the fields in order, and this is the last one.
+                Some((11, _)) => return Ok(Response { events: from_here, ..response }),
                 Some(_) => {}
             }
         }
@@ -131,6 +138,26 @@ impl<'a> Response<'a> {
             }
         }
         Ok(None)
+    }
+}
+
+/// The events of the last response. Many watchers get the same ones, and comparing bytes is cheaper than scanning them.
+#[derive(Default)]
+pub(crate) struct LastEvents {
+    bytes: Vec<u8>,
+    events: Vec<Event>,
+}
+
+impl LastEvents {
+    pub(crate) fn of(&mut self, mut response: Response<'_>) -> Result<&[Event]> {
+        if self.bytes != response.events {
+            response.events.clone_into(&mut self.bytes);
+            self.events.clear();
+            while let Some(event) = response.next_event()? {
+                self.events.push(event);
+            }
+        }
+        Ok(&self.events)
     }
 }
 

@@ -23,7 +23,7 @@ use super::TIMEOUT;
 use super::connection::{Body, Call, Connection, Endpoint, Protocol, framed};
 use super::keys::{Keys, after_prefix};
 use super::latency::{Latency, now};
-use super::scan::{Frames, Response};
+use super::scan::{Frames, LastEvents, Response};
 
 /// Size in bytes of the pieces in which create requests are sent.
 const PIECE_BYTES: usize = 60_000;
@@ -85,6 +85,7 @@ impl Delivery {
 #[derive(Default)]
 pub(crate) struct Seen {
     created: u64,
+    last: LastEvents,
     /// Watchers that the server has cancelled. Each also fails its stream, unless `allows_compacted` is set.
     pub(crate) canceled: u64,
     allows_compacted: bool,
@@ -143,7 +144,9 @@ impl Drop for Stream {
 impl Streams {
     /// Opens connections, spread over the endpoints, and streams without watchers, spread over the connections.
     pub(crate) async fn open(endpoints: &[Endpoint], connections: usize, streams: usize) -> Result<Streams> {
-        Streams::open_with(endpoints, connections, streams, Protocol::Grpc).await
+        // The buffers of a whole fleet would take gigabytes.
+        let protocol = if connections <= 100 { Protocol::GrpcBuffered } else { Protocol::Grpc };
+        Streams::open_with(endpoints, connections, streams, protocol).await
     }
 
     pub(crate) async fn open_with(
@@ -326,7 +329,7 @@ impl StreamState {
 
     /// Checks and counts a response that has arrived at time `now`.
     fn check(&self, message: &[u8], now: u64, seen: &mut Seen) -> Result<()> {
-        let mut response = Response::read(message)?;
+        let response = Response::read(message)?;
         let id = response.watch_id;
         let mut watchers = self.watchers.borrow_mut();
         seen.canceled += u64::from(response.canceled && self.canceled.borrow_mut().insert(id));
@@ -355,7 +358,7 @@ impl StreamState {
             *last = response.revision.max(*last);
         }
         let mut deletion = None;
-        while let Some(event) = response.next_event()? {
+        for event in seen.last.of(response)? {
             seen.last_event = now;
             seen.events.received += 1;
             seen.with_prev += u64::from(event.has_prev);

@@ -1,6 +1,6 @@
 //! The requests that clients send, and the checks of their responses.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -18,6 +18,24 @@ use super::scan::Answer;
 pub(crate) const VALUE_SIZE: usize = 256;
 /// Puts in each transaction of [`Work::fill`]. etcd allows 128.
 pub(crate) const PUTS_PER_FILL: u64 = 100;
+
+/// Text for the values. It compresses about as well as Kubernetes objects: repeated words with random identifiers.
+pub(crate) static TEXT: LazyLock<String> = LazyLock::new(|| {
+    let word = |number: u64| {
+        let letter = |n: u64| char::from(b'a' + (pseudo_random(number * 16 + n) % 26) as u8);
+        (0..4 + number % 12).map(letter).collect::<String>()
+    };
+    let words: Vec<String> = (0..64).map(word).collect();
+    let mut text = String::new();
+    for random in (0..).map(pseudo_random) {
+        text += &words.get((random % 80) as usize).cloned().unwrap_or_else(|| format!("{random:016x}"));
+        text.push(' ');
+        if text.len() > 1 << 20 {
+            break;
+        }
+    }
+    text
+});
 
 /// A client's turn to call the server.
 #[derive(Clone, Copy)]
@@ -104,10 +122,15 @@ impl Work {
 
     /// Puts the next [`PUTS_PER_FILL`] keys in each turn, to prepare a store.
     pub(crate) fn fill(keys: &Keys) -> Work {
+        Work::fill_in_order(keys, |index| index)
+    }
+
+    pub(crate) fn fill_in_order(keys: &Keys, order: impl Fn(u64) -> u64 + Send + Sync + 'static) -> Work {
         let keys = keys.clone();
         let request = move |turn: Turn| {
             let first = turn.number * PUTS_PER_FILL;
-            let put = |index| RequestOp { request: Some(Request::RequestPut(put(keys.get(index), VALUE_SIZE, turn))) };
+            let put =
+                |index| RequestOp { request: Some(Request::RequestPut(put(keys.get(order(index)), VALUE_SIZE, turn))) };
             let success = (first..keys.count().min(first + PUTS_PER_FILL)).map(put).collect();
             TxnRequest { success, ..Default::default() }
         };
@@ -151,12 +174,17 @@ impl Work {
     }
 }
 
-/// Returns a put whose value starts with the time of the turn, from which watchers compute the latency of its event.
+/// Returns a put of [`TEXT`] that differs for each key and turn.
 pub(crate) fn put(key: Bytes, value_size: usize, turn: Turn) -> PutRequest {
-    let mut value = Vec::with_capacity(value_size);
-    value.extend(turn.start.to_le_bytes());
-    value.resize(value_size, b'v');
-    PutRequest { key, value: value.into(), ..Default::default() }
+    let random = key.iter().fold(turn.number, |hash, byte| hash.wrapping_mul(31) ^ u64::from(*byte));
+    let value = value(TEXT.as_bytes(), value_size, pseudo_random(random) as usize, turn.start);
+    PutRequest { key, value, ..Default::default() }
+}
+
+/// Returns a random part of `content`. It starts with the time `now`, from which watchers compute the latency of its event.
+pub(crate) fn value(content: &[u8], size: usize, random: usize, now: u64) -> Bytes {
+    let text = &content[random % (content.len() - size)..];
+    [&now.to_le_bytes(), &text[..size - size_of::<u64>()]].concat().into()
 }
 
 #[cfg(test)]
@@ -172,12 +200,11 @@ mod tests {
     #[test]
     fn puts_contain_their_key_and_due_time() {
         let put = PutRequest::decode(&(Work::puts(&keys(), 64).request)(TURN)[5..]).unwrap();
-        assert_eq!(
-            (put.key, put.value.len(), &put.value[..9]),
-            (keys().get(10), 64, &[8, 7, 6, 5, 4, 3, 2, 1, b'v'][..])
-        );
+        assert_eq!((put.key, put.value.len(), &put.value[..8]), (keys().get(10), 64, &[8, 7, 6, 5, 4, 3, 2, 1][..]));
         let last = TxnRequest::decode(&(Work::fill(&keys()).request)(TURN)[5..]).unwrap();
         assert_eq!(last.success.len(), 50, "filling puts each key once");
+        let values = last.success.iter().map(|op| op.encode_to_vec().split_off(100));
+        assert_eq!(values.collect::<std::collections::BTreeSet<_>>().len(), 50, "equal values would compress too well");
     }
 
     #[test]

@@ -7,9 +7,9 @@ use anyhow::Result;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use super::kubernetes::objects::Objects;
-use super::{SHORT_REST, Size, fill, settled};
+use super::{SHORT_REST, Size, fill, pace, settled};
 use crate::figures::{Figures, Unit, median};
-use crate::load::clients::{Clients, Pace, Until};
+use crate::load::clients::{Clients, Until};
 use crate::load::connection::{Call, Protocol, framed};
 use crate::load::keys::Keys;
 use crate::load::work::{VALUE_SIZE, Work};
@@ -22,13 +22,15 @@ pub(super) const RESTART_TIME: &str = "restart to the first linearizable read";
 pub(super) const RESTART_RSS: &str = "RSS after a restart";
 pub(super) const DISK: &str = "disk";
 
-/// Measures a closed loop. `call` names its unit in the figures.
+/// Measures a kind of call. `call` names its unit in the figures.
 async fn measure(target: &Target, size: Size, call: &str, clients: Clients, work: Work) -> Result<Figures> {
-    clients.start(&work, Pace::Closed, Until::Elapsed(size.warm_up())).await?;
-    let load = async { clients.start(&work, Pace::Closed, Until::Elapsed(size.phase())).await };
+    let rate = format!("{call}s per second");
+    let pace = pace(target, &rate);
+    clients.start(&work, pace, Until::Elapsed(size.warm_up())).await?;
+    let load = async { clients.start(&work, pace, Until::Elapsed(size.phase())).await };
     let (done, used) = target.measure(load).await?;
     let mut figures = Figures::default();
-    figures.push(format!("{call}s per second"), Unit::PerSecond, done.rate());
+    figures.push(rate, Unit::PerSecond, done.rate());
     figures.percentiles(call, &done.latency);
     figures.push(format!("server CPU per {call}"), Unit::Micros, used.per(done.calls));
     if done.pairs > done.calls {

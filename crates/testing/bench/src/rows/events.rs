@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
 use tokio::time::{Instant, interval};
 
-use super::{Size, deliver, writers};
+use super::{Size, deliver, pace, writers};
 use crate::figures::{Figures, Unit};
-use crate::load::clients::{Pace, Until, Writers};
-use crate::load::keys::Keys;
+use crate::load::clients::{Clients, Pace, Until, Writers};
+use crate::load::keys::{Keys, shuffled};
 use crate::load::watchers::{Streams, watch_all, watch_key, watch_prefix};
-use crate::load::work::Work;
+use crate::load::work::{PUTS_PER_FILL, Work};
 use crate::target::Target;
 
 pub(super) const CPU: &str = "server CPU per event";
+pub(super) const DELETE_CPU: &str = "server CPU of the delete";
 
 /// Arrangement of watchers.
 struct Layout {
@@ -25,29 +26,30 @@ struct Layout {
 
 pub(super) async fn fanout_key(target: &Target, size: Size) -> Result<Figures> {
     let streams = size.or_tiny(10, 2);
-    fanout(target, size, Layout { watchers: size.or_tiny(1_000, 20), streams, connections: streams }, 1).await
+    fanout(target, size, Layout { watchers: size.or_tiny(1_000, 20), streams, connections: streams }, 1, size.phase())
+        .await
 }
 
-pub(super) async fn fanout_range(target: &Target, size: Size) -> Result<Figures> {
+pub(super) async fn fanout_range(target: &Target, size: Size, time: Duration) -> Result<Figures> {
     let (watchers, streams, connections) = size.or_tiny((10_000, 100, 10), (50, 5, 2));
-    fanout(target, size, Layout { watchers, streams, connections }, 100).await
+    fanout(target, size, Layout { watchers, streams, connections }, 100, time).await
 }
 
-/// Measures streams of one watcher each, 100 on each connection.
-pub(super) async fn fanout_streams(target: &Target, size: Size, connections: usize) -> Result<Figures> {
-    let streams = size.or_tiny(100, 5) * connections;
-    fanout(target, size, Layout { watchers: streams, streams, connections }, 1).await
+/// Measures connections with `streams` each, of one watcher each.
+pub(super) async fn fanout_streams(target: &Target, size: Size, connections: usize, streams: usize) -> Result<Figures> {
+    let streams = size.or_tiny(streams, 5) * connections;
+    fanout(target, size, Layout { watchers: streams, streams, connections }, 1, size.phase()).await
 }
 
 /// Measures one writer whose puts match every watcher: of a single key, or of a range of several `keys`.
-async fn fanout(target: &Target, size: Size, layout: Layout, keys: u64) -> Result<Figures> {
+async fn fanout(target: &Target, size: Size, layout: Layout, keys: u64, time: Duration) -> Result<Figures> {
     let keys = Keys::new("fanout/", keys);
     let watch = if keys.count() == 1 { watch_key(keys.get(0)) } else { watch_all(&keys, 0) };
-    let writers = writers(target, 1, &keys, Pace::Closed).await?;
+    let writers = writers(target, 1, &keys, pace(target, "puts per second")).await?;
     writers.run(Until::Elapsed(size.warm_up())).await?;
     let mut streams = Streams::open(target.endpoints(), layout.connections, layout.streams).await?;
     streams.create(layout.watchers, |_| watch.clone()).await?;
-    cost_of_events(target, size, &writers, &streams, layout.watchers as u64).await
+    cost_of_events(target, size, &writers, &streams, layout.watchers as u64, time).await
 }
 
 /// Measures 500 watchers of previous values on one stream, and 400 puts of 4 KB per second. Each put matches 20
@@ -65,9 +67,36 @@ pub(super) async fn prev_kv(target: &Target, size: Size) -> Result<Figures> {
         WatchCreateRequest { prev_kv: true, ..watch(keys.get(index / MATCHING)) }
     };
     streams.create(WATCHERS as usize, watch).await?;
-    let mut figures = cost_of_events(target, size, &writers, &streams, MATCHING).await?;
+    let mut figures = cost_of_events(target, size, &writers, &streams, MATCHING, size.phase()).await?;
     let seen = streams.seen();
     figures.exactly("events without previous value", seen.events.received - seen.with_prev, 0);
+    Ok(figures)
+}
+
+/// Measures the deletion of a range that is scattered over the history, under three watchers of previous values.
+pub(super) async fn large_delete(target: &Target, size: Size) -> Result<Figures> {
+    const WATCHERS: usize = 3;
+    let keys = Keys::new("delete/", size.pick(2_000, 200_000, 1_000_000));
+    let deleted = keys.count() / 20;
+    let order = shuffled(0..keys.count());
+    let fill = Work::fill_in_order(&keys, move |index| order[index as usize]);
+    Clients::connect(target.endpoints(), 8).await?.run(&fill, Until::Count(keys.count() / PUTS_PER_FILL)).await?;
+    target.idle_for(size.rest()).await?;
+    let mut streams = Streams::open(target.endpoints(), WATCHERS, WATCHERS).await?;
+    streams.create(WATCHERS, |_| WatchCreateRequest { prev_kv: true, ..watch_all(&keys, 0) }).await?;
+    let delete = async {
+        let request = DeleteRangeRequest { key: keys.get(0), range_end: keys.get(deleted), prev_kv: false };
+        streams.call("KV/DeleteRange")?.send::<()>(&request).await?;
+        streams.expect(deleted * WATCHERS as u64).await
+    };
+    let ((), used) = target.measure(delete).await?;
+    let mut figures = Figures::default();
+    figures.push(DELETE_CPU, Unit::Micros, used.per(1));
+    figures.push("delete to last event", Unit::Seconds, used.elapsed.as_secs_f64());
+    figures.usage(&used);
+    let seen = streams.seen();
+    figures.exactly("events without previous value", seen.events.received - seen.with_prev, 0);
+    figures.delivery(seen.events);
     Ok(figures)
 }
 
@@ -78,9 +107,10 @@ async fn cost_of_events(
     writers: &Writers,
     streams: &Streams,
     fanout: u64,
+    time: Duration,
 ) -> Result<Figures> {
     deliver(target, writers, Until::Elapsed(size.warm_up()), streams, fanout).await?;
-    let (done, used) = deliver(target, writers, Until::Elapsed(size.phase()), streams, fanout).await?;
+    let (done, used) = deliver(target, writers, Until::Elapsed(time), streams, fanout).await?;
     let events = done.calls * fanout;
     let mut figures = Figures::default();
     figures.push(CPU, Unit::Micros, used.per(events));
@@ -97,7 +127,7 @@ async fn cost_of_events(
 pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
     let (clients, connections) = size.or_tiny((100, 10), (5, 2));
     let keys = Keys::new("progress/", 1_000);
-    let writers = writers(target, 32, &keys, Pace::Closed).await?;
+    let writers = writers(target, 32, &keys, pace(target, "puts per second")).await?;
     let mut streams = Streams::open(target.endpoints(), connections, clients).await?;
     streams.create(clients, |index| watch_key(keys.get(index))).await?;
     streams.time_events();

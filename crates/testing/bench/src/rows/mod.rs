@@ -2,6 +2,7 @@
 
 mod auth;
 mod calls;
+mod capacity;
 mod cluster;
 mod compacted;
 mod disturbance;
@@ -47,6 +48,8 @@ pub(crate) struct Row {
     pub(crate) is_quick: bool,
     /// Whether it is also measured on the peer.
     pub(crate) has_peer: bool,
+    /// Whether a faster server gets more work, unless the rate is [fixed](Target::offered).
+    pub(crate) is_closed_loop: bool,
 }
 
 impl Row {
@@ -119,6 +122,11 @@ impl Size {
     fn settle(self) -> Duration {
         Duration::from_millis(self.pick(50, 1_500, 12_000))
     }
+}
+
+/// Returns the pace of the load that yields the figure `rate`.
+fn pace(target: &Target, rate: &str) -> Pace {
+    target.offered(rate).map_or(Pace::Closed, Pace::Open)
 }
 
 /// Connects writers to the first member that put the keys in order, with values of the usual size.

@@ -25,7 +25,7 @@ pub(super) async fn swap(target: &mut Target, size: Size, members: usize) -> Res
     let count = size.or_tiny(100, 6);
     let clients = Clients::connect_with(target.endpoints(), count, 6, Protocol::Grpc).await?;
     let (work, _) = swaps(&clients, "/registry/pods/", size.or_tiny(3_000, 200)).await?;
-    let load = async { clients.start(&work, Pace::Closed, Until::Elapsed(size.long_phase(15))).await };
+    let load = async { clients.start(&work, super::pace(target, RATE), Until::Elapsed(size.long_phase(15))).await };
     let (done, used) = target.measure(load).await?;
     let in_database = used.database.as_secs_f64() * 1e6 / done.calls.max(1) as f64;
     let mut figures = Figures::default();

@@ -155,7 +155,8 @@ pub(super) async fn fleet(target: &mut Target, size: Size) -> Result<Figures> {
     let (done, streams) = Clients::connect(endpoints, 1).await?.during(&puts, Pace::Open(200.0), reconnect).await?;
     let mut figures = Figures::default();
     figures.push(LAST_EVENT, Unit::Seconds, (streams.seen().last_event - start) as f64 / 1e9);
-    figures.push(SLOWEST_PUT, Unit::Micros, done.all_right()?.latency.micros(100.0));
+    figures.push(SLOWEST_PUT, Unit::Micros, done.latency.micros(100.0));
+    figures.exactly("puts refused or wrong", done.refused + done.wrong, 0);
     figures.delivery(streams.seen().events);
     Ok(figures)
 }

@@ -1,8 +1,8 @@
 //! All rows with their loads and goals.
 
 use super::{
-    Measure, Row, auth, calls, cluster, compacted, disturbance, events, kubernetes, memory, postgres, relay, replay,
-    resume,
+    Measure, Row, auth, calls, capacity, cluster, compacted, disturbance, events, kubernetes, memory, postgres, relay,
+    replay, resume,
 };
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
@@ -24,7 +24,7 @@ const FLEET: &[Goal] = &[Goal(resume::LAST_EVENT, AtMost(3.0)), Goal(resume::SLO
 
 /// Creates a row of the suite `quick`.
 const fn quick(name: &'static str, load: &'static str, measure: Measure, goals: &'static [Goal]) -> Row {
-    Row { name, load, measure, goals, setup: Setup::Single, is_quick: true, has_peer: true }
+    Row { name, load, measure, goals, setup: Setup::Single, is_quick: true, has_peer: true, is_closed_loop: false }
 }
 
 const fn row(name: &'static str, load: &'static str, measure: Measure, goals: &'static [Goal]) -> Row {
@@ -34,6 +34,10 @@ const fn row(name: &'static str, load: &'static str, measure: Measure, goals: &'
 impl Row {
     const fn on(self, setup: Setup) -> Row {
         Row { setup, ..self }
+    }
+
+    const fn closed_loop(self) -> Row {
+        Row { is_closed_loop: true, ..self }
     }
 
     const fn without_peer(self) -> Row {
@@ -50,29 +54,31 @@ pub(crate) static ROWS: &[Row] = &[
         Goal("puts per second", TimesAtLeast(1.7)),
         Goal("put p50", TimesAtMost(0.75)),
         Goal(PER_PUT, TimesAtMost(1.0 / 3.0)),
-    ]),
+    ]).closed_loop(),
     quick("put-100", "100 clients put values of 256 B to random keys",
         |t, s| Box::pin(calls::put(t, s, 100)), &[
         Goal("puts per second", TimesAtLeast(2.2)),
         Goal("put p99", TimesAtMost(0.35)),
         Goal(PER_PUT, TimesAtMost(1.0 / 3.0)),
-    ]),
+    ]).closed_loop(),
+    row("put-capacity", "The highest rate of puts at which their p99 stays under 250 ms",
+        |t, s| Box::pin(capacity::puts(t, s, 0)), &[Goal(capacity::RATE, TimesAtLeast(1.0))]),
     row("put-1000", "Like put-100, with 1,000 clients that have a connection each",
-        |t, s| Box::pin(calls::put_connections(t, s)), OTHER_PUTS),
+        |t, s| Box::pin(calls::put_connections(t, s)), OTHER_PUTS).closed_loop(),
     row("put-tls", "Like put-100, with TLS and client certificates",
-        |t, s| Box::pin(calls::put(t, s, 100)), OTHER_PUTS).on(Setup::Tls),
+        |t, s| Box::pin(calls::put(t, s, 100)), OTHER_PUTS).on(Setup::Tls).closed_loop(),
     row("put-auth", "Like put-100, as a user with a role and a token",
-        |t, s| Box::pin(calls::put(t, s, 100)), OTHER_PUTS).on(Setup::Auth),
+        |t, s| Box::pin(calls::put(t, s, 100)), OTHER_PUTS).on(Setup::Auth).closed_loop(),
     row("put-gateway", "Like put-100, as JSON over HTTP/1.1",
-        |t, s| Box::pin(calls::put_gateway(t, s)), OTHER_PUTS),
+        |t, s| Box::pin(calls::put_gateway(t, s)), OTHER_PUTS).closed_loop(),
     quick("swap", "100 clients compare and swap 10,000 objects of 1 KiB",
-        |t, s| Box::pin(calls::swap(t, s)), &[Goal(PER_SWAP, TimesAtMost(0.3))]),
+        |t, s| Box::pin(calls::swap(t, s)), &[Goal(PER_SWAP, TimesAtMost(0.3))]).closed_loop(),
     quick("get", "100 clients get random keys out of a million",
-        |t, s| Box::pin(calls::get(t, s)), GETS),
+        |t, s| Box::pin(calls::get(t, s)), GETS).closed_loop(),
     quick("page", "One client reads pages of 1,000 keys out of a million",
-        |t, s| Box::pin(calls::page(t, s)), &[Goal("pages per second", TimesAtLeast(50.0))]),
+        |t, s| Box::pin(calls::page(t, s)), &[Goal("pages per second", TimesAtLeast(50.0))]).closed_loop(),
     quick("count", "One client counts a million keys",
-        |t, s| Box::pin(calls::count(t, s)), &[Goal("counts per second", TimesAtLeast(1_000.0))]),
+        |t, s| Box::pin(calls::count(t, s)), &[Goal("counts per second", TimesAtLeast(1_000.0))]).closed_loop(),
     quick("list", "Lists of 300,000 keys, after a restart and then between writes",
         |t, s| Box::pin(calls::list(t, s)), &[
         Goal(calls::REPEATED_LISTS, TimesAtMost(1.0 / 15.0)),
@@ -86,9 +92,9 @@ pub(crate) static ROWS: &[Row] = &[
         Goal(memory::SLOWDOWN, AtMost(2.0)),
     ]).without_peer(),
     row("uncached", "HashKV, lists by 4 clients and gets by 32, on 150,000 keys of 3 kB written in random order",
-        |t, s| Box::pin(sweep::row(t, s, &["uncached/hash", "uncached/lists", "uncached/gets"])), &[]),
+        |t, s| Box::pin(sweep::row(t, s, &["uncached/hash", "uncached/lists", "uncached/gets"])), &[]).closed_loop(),
     row("megabytes", "Four clients get random keys out of 450, with values of 1 MB",
-        |t, s| Box::pin(sweep::row(t, s, &["uncached/megabytes"])), &[]),
+        |t, s| Box::pin(sweep::row(t, s, &["uncached/megabytes"])), &[]).closed_loop(),
     quick("logins", "500 puts/s while 10,000 clients log in",
         |t, s| Box::pin(auth::logins(t, s)), &[Goal(auth::LOGIN_RATIO, AtMost(3.0))]),
     quick("put-compaction", "500 puts/s while a million revisions are compacted",
@@ -110,16 +116,28 @@ pub(crate) static ROWS: &[Row] = &[
         |t, s| Box::pin(events::fanout_key(t, s)), &[
         Goal(PER_EVENT, TimesAtMost(0.125)),
         Goal("put p50", TimesAtMost(0.35)),
-    ]),
+    ]).closed_loop(),
     quick("fanout-range", "One writer, and 10,000 watchers of its range on 100 streams",
-        |t, s| Box::pin(events::fanout_range(t, s)), &[
+        |t, s| Box::pin(events::fanout_range(t, s, s.phase())), &[
         Goal(PER_EVENT, TimesAtMost(0.125)),
         Goal("put p50", TimesAtMost(0.15)),
     ]),
+    row("fanout-range-equal", "Like fanout-range, and again at equal rates",
+        |t, s| Box::pin(events::fanout_range(t, s, s.phase())), &[]).closed_loop(),
+    row("fanout-sustained", "Like fanout-range, at full load for a minute",
+        |t, s| Box::pin(events::fanout_range(t, s, s.long_phase(60))), &[
+        Goal("event p50", AtMost(50_000.0)),
+        Goal("event p99", AtMost(250_000.0)),
+        Goal("events per second", TimesAtLeast(5.0)),
+    ]),
+    row("fanout-capacity", "The highest rate of puts for 10,000 watchers at which the p99 of events stays under 250 ms",
+        |t, s| Box::pin(capacity::puts(t, s, 10_000)), &[Goal(capacity::RATE, TimesAtLeast(5.0))]),
     quick("fanout-streams", "One writer, and 100 streams on one connection, each with one watcher of its key",
-        |t, s| Box::pin(events::fanout_streams(t, s, 1)), STREAMS),
-    row("fanout-streams-1000", "Like fanout-streams, on each of ten connections",
-        |t, s| Box::pin(events::fanout_streams(t, s, 10)), STREAMS),
+        |t, s| Box::pin(events::fanout_streams(t, s, 1, 100)), STREAMS).closed_loop(),
+    row("fanout-streams-1000", "Like fanout-streams, with 1,000 streams",
+        |t, s| Box::pin(events::fanout_streams(t, s, 1, 1_000)), STREAMS).closed_loop(),
+    row("fanout-connections", "Like fanout-streams, on each of ten connections",
+        |t, s| Box::pin(events::fanout_streams(t, s, 10, 100)), STREAMS).closed_loop(),
     row("watchers", "200,000 watchers of distinct keys are created on 100 streams",
         |t, s| Box::pin(memory::new_watchers(t, s)), &[]),
     quick("idle-keys", "A million idle watchers of keys (200,000 on etcd)",
@@ -146,9 +164,9 @@ pub(crate) static ROWS: &[Row] = &[
     row("resume-range", "500 watchers of one range have missed up to 20,000 events each",
         |t, s| Box::pin(resume::one_range(t, s)), &[Goal(resume::ONE_RANGE, TimesAtMost(1.0))]),
     row("resume-restart", "10,000 agents resume over a million changes after kill -9",
-        |t, s| Box::pin(resume::fleet(t, s)), FLEET).without_peer(),
+        |t, s| Box::pin(resume::fleet(t, s)), FLEET),
     row("resume-failover", "Like resume-restart, after the leader of three members was killed",
-        |t, s| Box::pin(resume::fleet(t, s)), FLEET).on(Setup::Cluster).without_peer(),
+        |t, s| Box::pin(resume::fleet(t, s)), FLEET).on(Setup::Cluster),
     row("resume-compacted", "10,000 agents resume after a million deletes, ten compactions, restarts and a new member",
         |t, s| Box::pin(compacted::fleet(t, s)), &[
         Goal(compacted::RESUMED, AtLeast(0.99)),
@@ -165,8 +183,12 @@ pub(crate) static ROWS: &[Row] = &[
         Goal(PER_EVENT, TimesAtMost(0.25)),
         Goal("event p99", AtMost(100_000.0)),
     ]),
+    row("large-delete", "50,000 scattered keys out of a million are deleted, under three watchers of previous values",
+        |t, s| Box::pin(events::large_delete(t, s)), &[Goal(events::DELETE_CPU, TimesAtMost(1.0))]),
+    row("bystander", "Transactions of 100 unwatched keys, alone and beside a flood of puts for 300 watchers",
+        |t, s| Box::pin(sweep::row(t, s, &["bystander/alone", "bystander/txn"])), &[]),
     quick("progress", "100 watchers request progress every 100 ms, beside 32 writers",
-        |t, s| Box::pin(events::progress(t, s)), &[Goal("progress p99", AtMostOr(20_000.0, "put p99"))]),
+        |t, s| Box::pin(events::progress(t, s)), &[Goal("progress p99", AtMostOr(20_000.0, "put p99"))]).closed_loop(),
     quick("behind", "One writer, beside a watcher that replays 500,000 revisions",
         |t, s| Box::pin(disturbance::behind(t, s)), &[
         Goal("put p99, reader of 100,000/s / none", AtMost(1.2)),
@@ -184,14 +206,14 @@ pub(crate) static ROWS: &[Row] = &[
         |t, s| Box::pin(relay::memory(t, s)), &[Goal(relay::MEMORY, AtMost(300e6))]).without_peer(),
 
     row("cluster-put-1", "Like put-1, at the leader of three members",
-        |t, s| Box::pin(cluster::put(t, s, 1)), &[Goal("put p50", TimesAtMost(0.75))]).on(Setup::Cluster),
+        |t, s| Box::pin(cluster::put(t, s, 1)), &[Goal("put p50", TimesAtMost(0.75))]).on(Setup::Cluster).closed_loop(),
     row("cluster-put-100", "100 clients put values of 256 B through all members of a cluster of three",
         |t, s| Box::pin(cluster::put(t, s, 100)), &[Goal("puts per second", TimesAtLeast(2.0))])
-        .on(Setup::Cluster),
+        .on(Setup::Cluster).closed_loop(),
     row("cluster-get", "Like get, spread over three members",
-        |t, s| Box::pin(cluster::get(t, s)), OTHER_GETS).on(Setup::Cluster),
+        |t, s| Box::pin(cluster::get(t, s)), OTHER_GETS).on(Setup::Cluster).closed_loop(),
     row("leases", "One client renews 600 leases at the leader, with a round trip of 20 ms between three members",
-        |t, s| Box::pin(sweep::row(t, s, &["burst/leases"])), &[]).on(Setup::Apart(sweep::ROUND_TRIP)),
+        |t, s| Box::pin(sweep::row(t, s, &["burst/leases"])), &[]).on(Setup::Apart(sweep::ROUND_TRIP)).closed_loop(),
     row("failover", "kill -9 of the leader, until a write succeeds",
         |t, s| Box::pin(cluster::failover(t, s)), &[Goal(cluster::FAILOVER, TimesAtMost(1.0))]).on(Setup::Cluster),
 
@@ -199,10 +221,10 @@ pub(crate) static ROWS: &[Row] = &[
         |t, s| Box::pin(postgres::swap(t, s, 1)), &[
         Goal(postgres::CPU, TimesAtMost(0.2)),
         Goal(postgres::RATE, TimesAtLeast(5.0)),
-    ]).on(Setup::Postgres),
+    ]).on(Setup::Postgres).closed_loop(),
     row("postgres-swap-3", "Like postgres-swap, spread over three members",
         |t, s| Box::pin(postgres::swap(t, s, 3)), &[Goal(postgres::CPU, TimesAtMost(0.5))])
-        .on(Setup::Postgres),
+        .on(Setup::Postgres).closed_loop(),
     row("postgres-events", "200 swaps/s on one member, watched on another",
         |t, s| Box::pin(postgres::events(t, s)), &[
         Goal(postgres::QUIET, TimesAtMost(1.0)),

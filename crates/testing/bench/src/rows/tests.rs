@@ -88,6 +88,8 @@ fn comparisons_have_both_sides_and_judge_every_goal() {
     let outcome = block_on(compare).unwrap();
     assert_eq!(outcome.failures, [""; 0]);
     assert!(outcome.peer.find(events::CPU).unwrap().spread.is_some());
+    let [full, equal] = ["puts per second", "puts per second, at equal rates"].map(|name| outcome.peer.get(name));
+    assert!(full.is_some() && equal.is_some() && outcome.peer.get("event p50, at full load").is_some());
     let goals = report::goals(&[outcome], Size::Full).unwrap().aligned();
     assert!(goals.contains(events::CPU) && !goals.contains("not measured"), "{goals}");
 }

@@ -24,6 +24,10 @@ pub(super) enum Operation {
     /// A put that is guarded by a compare of all keys.
     TxnOverPrefix,
     LoginBesideOldPasswords,
+    /// Transactions of 100 puts that nobody watches, while another client floods a key with this many watchers.
+    Bystander {
+        watchers: usize,
+    },
     /// On a store whose keys were written in random order, with values like those of Kubernetes.
     Scattered(Access),
 }
@@ -59,6 +63,8 @@ pub(super) struct Shape {
     pub(super) read_rate: Option<u32>,
     /// Time for which clients repeat the operation. Each does it at least once.
     pub(super) time: Duration,
+    /// Operations per second of all clients, if that is limited.
+    pub(super) rate: Option<f64>,
 }
 
 pub(super) const USUAL: Shape = Shape {
@@ -70,6 +76,7 @@ pub(super) const USUAL: Shape = Shape {
     distance: None,
     read_rate: None,
     time: Duration::from_secs(1),
+    rate: None,
 };
 
 impl Shape {
@@ -141,6 +148,16 @@ const UNCACHED: [(&str, Access, Shape); 7] = [
     ("swaps", Access::Swaps, Shape { keys: 300_000, value_bytes: 2 << 10, time: Duration::from_secs(15), ..USUAL }),
 ];
 
+const ONE_WRITER: Shape = Shape { connections: 1, keys: 100, time: Duration::from_secs(5), ..ONCE };
+
+/// A writer that has no part in the backlog of watchers, with their number. In a cluster, they are on a follower.
+const BYSTANDERS: [(&str, usize, Shape); 4] = [
+    ("alone", 0, ONE_WRITER),
+    ("txn", 300, ONE_WRITER),
+    ("follower", 300, Shape { distance: Some(Duration::ZERO), ..ONE_WRITER }),
+    ("crowd", 10_000, ONE_WRITER),
+];
+
 pub(super) struct Cell {
     pub(super) name: String,
     pub(super) operation: Operation,
@@ -153,6 +170,9 @@ impl Cell {
         let mut cells = Vec::from(BURSTS.map(burst));
         for (name, access, shape) in UNCACHED {
             cells.push(Cell { name: format!("uncached/{name}"), operation: Operation::Scattered(access), shape });
+        }
+        for (name, watchers, shape) in BYSTANDERS {
+            cells.push(Cell { name: format!("bystander/{name}"), operation: Operation::Bystander { watchers }, shape });
         }
         for (name, operation, dimensions) in GRID {
             for (dimension, raise) in dimensions {

@@ -73,13 +73,15 @@ pub(crate) fn list() {
     }
 }
 
-/// Measures cells as one row. They share the server and its keys, so if there are several, they must only read.
+/// Measures cells as one row. They share the server and its keys.
 pub(crate) async fn row(target: &Target, size: Size, names: &[&str]) -> Result<Figures> {
     let mut figures = Figures::default();
     for name in names {
         let cell = Cell::all().into_iter().find(|cell| cell.name == *name).context("there is no such cell")?;
         let shape = if size == Size::Tiny { cell.shape.tiny() } else { cell.shape };
-        let tally = scene::measure_on(target, cell.operation, shape).await?;
+        let rate = format!("operations per second, {name}");
+        let tally = scene::measure_on(target, cell.operation, Shape { rate: target.offered(&rate), ..shape }).await?;
+        figures.push(rate, Unit::PerSecond, f64::from(tally.succeeded) / tally.elapsed.as_secs_f64());
         tally.first_error.map_or(Ok(()), Err)?;
         for (figure, time) in [("server CPU", tally.cpu), ("mean latency", tally.time)] {
             let time = time.context("no operation has finished")?;
@@ -190,7 +192,7 @@ mod tests {
     fn refused_calls_are_counted() {
         let client = |is_refused: bool| async move |_| if is_refused { anyhow::bail!("refused") } else { Ok(()) };
         let tally =
-            block_on(async { Ok(tally::repeat(Duration::ZERO, [true, false, true].map(client)).await) }).unwrap();
+            block_on(async { Ok(tally::repeat(Duration::ZERO, None, [true, false, true].map(client)).await) }).unwrap();
         assert_eq!((tally.succeeded, tally.failed), (1, 2));
     }
 
@@ -207,9 +209,8 @@ mod tests {
         let tally = |seconds, failed| Tally {
             succeeded: 1,
             failed,
-            first_error: None,
-            cpu: None,
             time: Some(Duration::from_secs(seconds)),
+            ..Tally::default()
         };
         let mut outcomes = [
             Outcome { name: "fast", server: tally(1, 0), peer: tally(2, 1) },

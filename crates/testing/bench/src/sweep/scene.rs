@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -18,11 +19,11 @@ use super::cells::{LEASES_PER_CALL, Operation, Shape};
 use super::scattered;
 use super::steps::{self, Watcher};
 use super::tally::{Tally, repeat};
-use crate::load::clients::{Clients, Until};
+use crate::load::clients::{Clients, Pace, Until, Writers};
 use crate::load::connection::{Call, Connection, Endpoint, Protocol, framed};
 use crate::load::keys::Keys;
 use crate::load::users::{Administrator, PASSWORD};
-use crate::load::watchers::{watch_all, watch_key};
+use crate::load::watchers::{Streams, watch_all, watch_key};
 use crate::load::work::{Check, Turn, Work, put};
 use crate::target::{Setup, Target};
 
@@ -93,6 +94,7 @@ impl Scene<'_> {
             Operation::LoginBesideOldPasswords => self.log_in_beside(15).await?,
             Operation::GetAfterEvent => self.get_after_event().await?,
             Operation::GetBesideFastClient => self.get_beside_fast_client().await,
+            Operation::Bystander { watchers } => self.write_beside(watchers).await?,
             Operation::Scattered(access) => Box::pin(scattered::measure(self, access)).await?,
         })
     }
@@ -107,7 +109,7 @@ impl Scene<'_> {
         &self,
         clients: impl IntoIterator<Item = C>,
     ) -> Tally {
-        match self.target.measure(async { Ok(repeat(self.shape.time, clients).await) }).await {
+        match self.target.measure(async { Ok(repeat(self.shape.time, self.shape.rate, clients).await) }).await {
             Ok((tally, used)) => Tally { cpu: used.server().checked_div(tally.succeeded), ..tally },
             Err(error) => Tally { failed: 1, first_error: Some(error), ..Tally::default() },
         }
@@ -175,6 +177,24 @@ impl Scene<'_> {
             sleep(Duration::from_millis(200)).await;
         }
         Ok(self.call(Work::new("Auth/Authenticate", move |_| login(PASSWORD))).await)
+    }
+
+    /// Writes unwatched keys, while 16 clients put a key that has `watchers` on one stream of the last member.
+    async fn write_beside(&self, watchers: usize) -> Result<Tally> {
+        let fill = Work::fill(&self.keys);
+        let first = fill.request.clone();
+        let work = Work { request: Arc::new(move |turn| first(Turn { number: 0, ..turn })), ..fill };
+        if watchers == 0 {
+            return Ok(self.call(work).await);
+        }
+        let hot = Keys::new("hot/", 1);
+        let endpoints = self.target.endpoints();
+        let mut streams = Streams::open(&endpoints[endpoints.len() - 1..], 1, 1).await?;
+        streams.create(watchers, |_| watch_key(hot.get(0))).await?;
+        let puts = Work::puts(&hot, self.shape.value_bytes);
+        let flood = Writers::connect(&endpoints[..1], 16, puts, Pace::Closed).await?;
+        let (_, tally) = flood.during(async { Ok(self.call(work).await) }).await?;
+        Ok(tally)
     }
 
     async fn get_after_event(&self) -> Result<Tally> {

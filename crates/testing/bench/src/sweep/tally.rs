@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 
 use crate::load::latency::now;
 use crate::load::work::Turn;
@@ -19,6 +19,7 @@ const DEADLINE: Duration = Duration::from_secs(30);
 pub(super) struct Tally {
     pub(super) succeeded: u32,
     pub(super) failed: u32,
+    pub(super) elapsed: Duration,
     pub(super) first_error: Option<anyhow::Error>,
     /// Mean time of an operation for the slowest client without a failure. In a total, fast clients would hide it.
     pub(super) time: Option<Duration>,
@@ -33,8 +34,9 @@ impl Tally {
     }
 }
 
-/// Lets each client take one turn, and further ones until `time` is over or it fails.
-pub(super) async fn repeat<C>(time: Duration, clients: impl IntoIterator<Item = C>) -> Tally
+/// Lets each client take one turn, and further ones until `time` is over or it fails. With a `rate`, no turn starts before
+/// it is due, and that wait isn't counted.
+pub(super) async fn repeat<C>(time: Duration, rate: Option<f64>, clients: impl IntoIterator<Item = C>) -> Tally
 where
     C: AsyncFnMut(Turn) -> Result<()> + 'static,
 {
@@ -46,20 +48,28 @@ where
         let tally = tally.clone();
         let next = next.clone();
         tasks.spawn_local(async move {
+            let mut idle = Duration::ZERO;
             for turns in 1.. {
-                let turn = Turn { number: next.replace(next.get() + 1), start: now() };
+                let number = next.replace(next.get() + 1);
+                let due = rate.map_or(start, |rate| start + Duration::from_secs_f64(number as f64 / rate));
+                let ready = Instant::now();
+                if due > ready {
+                    sleep_until(due.into()).await;
+                    idle += ready.elapsed();
+                }
+                let turn = Turn { number, start: now() };
                 match timeout(DEADLINE, client(turn)).await.context("no response in time").flatten() {
                     Ok(()) => tally.borrow_mut().succeeded += 1,
                     Err(error) => return tally.borrow_mut().fail(error),
                 }
                 if start.elapsed() >= time {
                     let mut tally = tally.borrow_mut();
-                    tally.time = tally.time.max(Some(start.elapsed() / turns));
+                    tally.time = tally.time.max(Some(start.elapsed().saturating_sub(idle) / turns));
                     return;
                 }
             }
         });
     }
     tasks.join_all().await;
-    tally.take()
+    Tally { elapsed: start.elapsed(), ..tally.take() }
 }

@@ -10,25 +10,7 @@ use stentor_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, 
 
 use crate::load::keys::{Keys, pseudo_random};
 use crate::load::scan::Answer;
-use crate::load::work::Check;
-
-/// Text for the values. It compresses about as well as Kubernetes objects: repeated words with random identifiers.
-static TEXT: LazyLock<String> = LazyLock::new(|| {
-    let word = |number: u64| {
-        let letter = |n: u64| char::from(b'a' + (pseudo_random(number * 16 + n) % 26) as u8);
-        (0..4 + number % 12).map(letter).collect::<String>()
-    };
-    let words: Vec<String> = (0..64).map(word).collect();
-    let mut text = String::new();
-    for random in (0..).map(pseudo_random) {
-        text += &words.get((random % 80) as usize).cloned().unwrap_or_else(|| format!("{random:016x}"));
-        text.push(' ');
-        if text.len() > 1 << 20 {
-            break;
-        }
-    }
-    text
-});
+use crate::load::work::{Check, TEXT, value};
 
 /// Bytes for values that don't compress.
 static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| (0..1 << 19).flat_map(|n| pseudo_random(n).to_le_bytes()).collect());
@@ -69,8 +51,7 @@ impl Objects {
     pub(crate) fn put(&self, index: u64, now: u64) -> PutRequest {
         let random = pseudo_random(index) as usize;
         let size = self.sizes.start() + random % (self.sizes.end() - self.sizes.start() + 1);
-        let text = &self.content[random % (self.content.len() - size)..];
-        let value = [&now.to_le_bytes(), &text[..size - size_of::<u64>()]].concat().into();
+        let value = value(self.content, size, random, now);
         let lease = self.leases.map_or(0, |(first, share)| first + (index / share).cast_signed());
         PutRequest { key: self.keys.get(index), value, lease, ..Default::default() }
     }
