@@ -58,8 +58,8 @@ pub use outbox::Outbox;
 pub use read::{Read, ReadDone};
 pub use source::{Feed, FeedItem, PermissionCheck, Source};
 pub use stream::{
-    Authority, HeaderFn, Next, OpenStream, StreamError, StreamOptions, StreamReport, WatchStream, WatcherReport,
-    WatcherState,
+    Authority, FanOut, HeaderFn, Next, OpenStream, StreamError, StreamOptions, StreamReport, WatchStream,
+    WatcherReport, WatcherState,
 };
 
 /// Runs the example of the README as a test.

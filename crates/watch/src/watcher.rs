@@ -3,8 +3,8 @@ use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 
-use crate::Sent;
 use crate::collections::span::Span;
+use crate::{FanOut, Sent};
 
 /// Identifies a watcher within its stream. Unlike watch ids, keys are never reused: a slot's generation grows with each
 /// use.
@@ -160,6 +160,11 @@ impl Options {
     /// Returns whether the filters exclude every event.
     pub(crate) fn exclude_everything(self) -> bool {
         self.has(Options::NO_PUT) && self.has(Options::NO_DELETE)
+    }
+
+    /// Returns the events that a change causes for one watcher.
+    pub(crate) fn fan_out(self) -> FanOut {
+        FanOut { puts: u64::from(!self.has(Options::NO_PUT)), deletes: u64::from(!self.has(Options::NO_DELETE)) }
     }
 
     /// Returns whether the filters let a change pass.

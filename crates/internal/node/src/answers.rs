@@ -8,7 +8,6 @@ use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{ChecksumResponse, Empty, HashKvRequest, MembersResponse, PeerReply, RenewLeasesResponse};
 use tonic::Status;
 
-use crate::backpressure::Backlog;
 use crate::node::Node;
 use crate::peers::lineage;
 use crate::proposals::ProposeError;
@@ -53,8 +52,8 @@ pub(crate) async fn answer(node: &Node, request: Option<Request>) -> Result<Peer
             Response::HashKv(node.maintenance.hash_report(revision).await.map_err(store_status)?)
         }
         Request::Ask(question) => Response::Ask(node.membership.answer(question).await?),
-        Request::SlowDown(revisions_per_second) => {
-            node.local.backpressure.report(Backlog::OtherMember, revisions_per_second as f64);
+        Request::Backlogs(backlogs) => {
+            node.local.backpressure.receive(backlogs);
             Response::Done(Empty {})
         }
     };

@@ -62,7 +62,7 @@ pub use admission::{ReadAdmission, SMALL_BYTES};
 pub use auth::{Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError, TokenKind};
 #[cfg(feature = "jwt")]
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
-pub use backpressure::{Backlog, Backpressure, Blame, Delivery, TICK};
+pub use backpressure::{Backpressure, Delivery, FADE, Lateness, MAX_BACKLOG_BYTES, TICK};
 pub use cluster::{
     BEFORE_FIRST, JoinError, Joined, KeptLog, RejoinError, Remembered, RestoredError, begin_restored, create_or_join,
     ensure_cluster, ensure_new, ensure_no_majority, join, rejoin, without_data,

@@ -21,7 +21,7 @@ use stentor_proto::peerpb::FollowerProgress;
 use stentor_state::{Alarm, AlarmKind};
 use stentor_transport::metrics::{Durations, Register};
 
-use crate::backpressure::Backlog;
+use crate::backpressure::Reason;
 
 pub use corruption::CorruptionMetrics;
 use history::HistoryMetrics;
@@ -64,7 +64,7 @@ pub struct Handles {
     /// Durations of requests by kind.
     pub requests: RequestMetrics,
     pub(crate) history: HistoryMetrics,
-    /// One for each [`Backlog`].
+    /// One for each [`Reason`].
     pub(crate) slowed_seconds: [Counter<f64>; 3],
     pub(crate) journal: JournalMetrics,
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,
@@ -110,9 +110,9 @@ impl Metrics {
 }
 
 fn slowed_seconds(registry: &mut Registry) -> [Counter<f64>; 3] {
-    let help = "Time for which writes were limited, because watchers, compaction or another member fell behind";
+    let help = "Sum of the times for which writes waited, because watchers, compaction or another member fell behind";
     let family: Family<_, _> = registry.add("stentor_backpressure_seconds", help);
-    Backlog::LABELS.map(|reason| family.get_or_create_owned(&[("reason", reason)]))
+    Reason::LABELS.map(|reason| family.get_or_create_owned(&[("reason", reason)]))
 }
 
 /// Metrics of the member: `etcd_server_`, and some of `stentor_`. Fields are named like the metrics, without prefix and

@@ -18,7 +18,7 @@
 //!    - `leadership` reacts to leader changes, and `stalls` lets another member lead if this one can't apply writes.
 //!    - `watchdog` ends the streams that require a leader if the driver or the applier hangs.
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
-//!    - `backpressure` adjusts the rate at which writes are admitted.
+//!    - `backpressure` tells the other members of backlogs.
 //!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
 //!    - On a journal, instead of the last one: `attendance` keeps the list of members, `letters` talks to the others,
@@ -291,7 +291,7 @@ impl Node {
             source: OnceLock::new(),
             is_hung: watch::Sender::default(),
             lacks_source: watch::Sender::default(),
-            backpressure: Backpressure::new(),
+            backpressure: Backpressure::default(),
         });
         let Local { store, environment, metrics, .. } = &*local;
         let parts = Parts {
@@ -374,7 +374,7 @@ impl Node {
             ("stalls", leadership.clone().watch_stalls().boxed()),
             ("watchdog", leadership.clone().run_watchdog().boxed()),
             ("peer-metrics", self.membership.clone().measure_others().boxed()),
-            ("backpressure", backpressure::control(self.clone()).boxed()),
+            ("backpressure", backpressure::tell_others(self.clone()).boxed()),
         ];
         tasks.extend(of_backend);
         if local.settings.lease_checkpoints {

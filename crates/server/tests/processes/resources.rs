@@ -44,7 +44,7 @@ async fn put(client: &mut KvClient<Channel>, key: &str, bytes: usize) -> Result<
 }
 
 /// Value of a metric, given with its labels.
-fn metric(text: &str, name: &str) -> f64 {
+pub(super) fn metric(text: &str, name: &str) -> f64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no {name} in {text}")).parse().unwrap()
 }

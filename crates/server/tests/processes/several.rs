@@ -1,5 +1,6 @@
 //! Tests of clusters with three processes.
 
+mod backpressure;
 mod encrypted;
 mod forced;
 mod restored;

@@ -9,11 +9,12 @@
 //! - `progress.rs` schedules progress notifications; `reply.rs` has all other responses without events.
 //! - `remote.rs` has the watchers whose events come from the source of a copied store.
 //! - `output.rs` sends one response after another.
-//! - `report.rs` and `usage.rs` are for introspection and metrics.
+//! - `report.rs` and `usage.rs` are for introspection and metrics, and `fan_out.rs` is for backpressure.
 
 mod chunks;
 mod core;
 mod encoder;
+mod fan_out;
 mod ids;
 mod large;
 mod output;
@@ -31,12 +32,14 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use prost::Message;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use self::core::Core;
+pub use self::fan_out::FanOut;
 pub use self::report::{OpenStream, StreamReport, WatcherReport, WatcherState};
 use crate::hub::filter::StreamId;
 use crate::hub::inbox::Inbox;
@@ -291,10 +294,23 @@ impl WatchStream {
         self.shared.core.lock().output.error()
     }
 
-    /// Returns about the lowest revision that the *live* watchers still need: those that have replayed everything from
-    /// before their creation. Visits each unsynced watcher.
-    pub fn live_cursor(&self) -> Revision {
+    /// Returns about the lowest revision that a watcher still needs, or `None` while one replays changes from before its
+    /// creation. Visits each unsynced watcher.
+    pub fn live_cursor(&self) -> Option<Revision> {
         self.shared.core.lock().live_cursor(&self.shared)
+    }
+
+    /// Returns how many events a change causes on this stream. Each entry holds from its key up to that of the next one.
+    ///
+    /// Visits every watcher. Leaves out those that never had an event, and further ranges once the result has reached
+    /// about `max_bytes`.
+    pub fn fan_out(&self, max_bytes: usize) -> Vec<(Bytes, FanOut)> {
+        fan_out::of(&self.shared.core.lock().watchers, max_bytes)
+    }
+
+    /// Returns the number of the stream, which is unique within the process.
+    pub fn id(&self) -> u64 {
+        self.shared.serial
     }
 
     /// Returns the events and bytes sent on this stream.

@@ -225,16 +225,17 @@ impl Core {
         }
     }
 
-    pub(super) fn live_cursor(&self, shared: &SharedStream) -> Revision {
+    pub(super) fn live_cursor(&self, shared: &SharedStream) -> Option<Revision> {
         let tip = self.hub.revision();
         // Victims take turns, so the next one has received the least.
         let victim = self.synced.peek_victim().and_then(|key| self.watchers.get(key)).map(|next| self.cursor(next));
         let unmatched = shared.inbox.first(tip).filter(|_| self.watchers.len() > self.unsynced.len());
         let unsynced = self.unsynced.keys().filter_map(|key| {
             let from = self.watchers.get(key)?.from;
-            (self.unsynced.phase(key, from) == Phase::Live).then_some(from)
+            Some((self.unsynced.phase(key, from) == Phase::Live).then_some(from))
         });
-        unsynced.chain(victim).chain(unmatched).min().unwrap_or(tip.next())
+        let synced = victim.into_iter().chain(unmatched).min().unwrap_or(tip.next());
+        unsynced.fold(Some(synced), Option::min)
     }
 
     /// Returns the matched revision as it would be if the stream ran now. A stream without matching changes sleeps and

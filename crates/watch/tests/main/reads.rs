@@ -11,7 +11,9 @@ use stentor_mvcc::{ChangeId, Error, Record, Store, View};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_watch::{History, HistoryView, Hub, HubOptions, Next, StreamError, StreamOptions, Tip, WatchStream};
+use stentor_watch::{
+    FanOut, History, HistoryView, Hub, HubOptions, Next, StreamError, StreamOptions, Tip, WatchStream,
+};
 
 use crate::connection::Connection;
 use crate::model::{Write, txn_of};
@@ -288,7 +290,7 @@ fn late_streams_share_their_previous_pairs() {
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let start_revision = tip.revision.next().get() - missed as i64;
         stream.create(WatchCreateRequest { prev_kv: true, start_revision, ..range("k", "l") });
-        assert_eq!(stream.live_cursor(), tip.revision.next(), "a replay is no backlog");
+        assert_eq!(stream.live_cursor(), None, "a replay is no backlog");
         assert_eq!(take_all(&mut stream, 1 << 20), missed);
     }
     assert_eq!(history.pairs.lock().unwrap().iter().sum::<usize>(), KEYS);
@@ -306,8 +308,57 @@ fn the_live_cursor_follows_a_watcher_that_has_fallen_behind() {
             store.put(PutRequest { key: "k".into(), ..PutRequest::default() }).unwrap();
         }
         for next in 2..=7 {
-            assert_eq!(stream.live_cursor().get(), next);
+            assert_eq!(stream.live_cursor().unwrap().get(), next);
             stream.next_response();
         }
+    }
+}
+
+#[test]
+fn the_fan_out_of_a_key_is_the_number_of_its_events() {
+    const KEYS: [&str; 9] = ["a", "b", "b\0", "ba", "c", "d", "e", "y", "z"];
+    let store = open(&Disk::new());
+    let hub = Hub::new(&store, HubOptions::default());
+    let mut stream = WatchStream::open(&hub, StreamOptions::default());
+    for watch in [key("b"), range("b", "c"), range("ba", "e"), range("y", "\0")] {
+        for filters in [vec![], vec![0], vec![1], vec![1], vec![0, 1]] {
+            stream.create(WatchCreateRequest { filters, ..watch.clone() });
+        }
+    }
+    assert_eq!(stream.fan_out(usize::MAX), [], "no watcher has had an event");
+    let events = KEYS.map(|key| {
+        store.put(PutRequest { key: key.into(), ..Default::default() }).unwrap();
+        let puts = take_all(&mut stream, 1 << 20) as u64;
+        store.delete_range(DeleteRangeRequest { key: key.into(), ..Default::default() }).unwrap();
+        FanOut { puts, deletes: take_all(&mut stream, 1 << 20) as u64 }
+    });
+    let counted = |max_bytes| {
+        let parts = stream.fan_out(max_bytes);
+        KEYS.map(|key| parts.iter().rfind(|(from, _)| *from <= key).map_or(FanOut::default(), |(_, of)| *of))
+    };
+    assert_eq!(counted(usize::MAX), events);
+    assert_eq!(counted(20).map(|of| of.puts), [0, 3, 0, 0, 0, 0, 0, 0, 0], "only the first range fits");
+}
+
+#[test]
+fn only_the_first_stream_reads_the_pairs_of_a_large_delete_twice() {
+    const KEYS: usize = 2_000;
+    let store = open(&Disk::new());
+    for n in 0..KEYS {
+        store
+            .put(PutRequest { key: format!("k{n}").into(), value: vec![0; 1_000].into(), ..Default::default() })
+            .unwrap();
+    }
+    store.delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false }).unwrap();
+    let tip = Tip { revision: store.view().revision(), compacted: None };
+    let history = Arc::new(Counted::new(store, &Arc::default()));
+    // The cache holds the deletes, but only a small part of their pairs.
+    let hub = Hub::with_history(history.clone(), tip, HubOptions { cache_bytes: 1 << 20, ..HubOptions::default() });
+    for passes in [2, 1, 1] {
+        let mut stream = WatchStream::open(&hub, StreamOptions::default());
+        stream.create(WatchCreateRequest { prev_kv: true, start_revision: tip.revision.get(), ..range("k", "l") });
+        assert_eq!(take_all(&mut stream, 16 << 10), KEYS);
+        let read: usize = history.pairs.lock().unwrap().drain(..).sum();
+        assert!(read.abs_diff(passes * KEYS) < KEYS / 3, "{read}");
     }
 }

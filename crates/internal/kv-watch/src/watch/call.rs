@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
 use super::WatchService;
-use super::lag::Lag;
+use super::lag::{Lag, Rest};
 use super::packer::Packer;
 use super::requests::Requests;
 use crate::failpoints;
@@ -43,8 +43,7 @@ pub(super) struct Call {
     tick: Option<Pin<Box<Sleep>>>,
     /// True if the last check found no pending work.
     is_idle: bool,
-    /// Set from the first frame that leaves work, until there is none.
-    lag: Option<Box<Lag>>,
+    lag: Lag,
     /// Set when the server is stopping: pending events may be sent until then.
     drain_until: Option<Instant>,
     patience: Patience,
@@ -64,7 +63,7 @@ impl Call {
             has_put_off: false,
             tick: None,
             is_idle: false,
-            lag: None,
+            lag: Lag::new(),
             drain_until: None,
             patience,
             outage: None,
@@ -73,15 +72,13 @@ impl Call {
 
     /// Returns the next frame, or the status with which the call ends.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
-        if let Some(lag) = &mut self.lag {
-            lag.polled();
-        }
+        self.lag.polled(&self.stream, &self.service);
         let frame = self.poll_stream(cx);
-        if self.is_idle {
-            self.lag = None;
-        } else if frame.is_ready() {
-            let lag = self.lag.get_or_insert_with(|| Box::new(Lag::begin(self.stream.live_cursor())));
-            lag.sending(&self.stream, &self.service);
+        if frame.is_ready() {
+            let rest = if self.is_idle && self.packer.is_empty() { Rest::Nothing } else { Rest::More };
+            self.lag.sending(rest, &self.stream, &self.service);
+        } else if self.is_idle {
+            self.lag.idle();
         }
         frame
     }

@@ -1,74 +1,133 @@
-//! Measures a stream that doesn't catch up, and finds out whether it waits for the server or for its client.
+//! Measures a stream that doesn't catch up, and reports its backlog.
 
+use std::mem;
 use std::time::Duration;
 
-use stentor_node::{Backlog, Blame, Delivery, TICK};
-use stentor_proto::Revision;
+use stentor_node::{Delivery, FADE, Lateness, MAX_BACKLOG_BYTES, TICK};
+use stentor_proto::peerpb::{Backlog, FanOut};
 use stentor_transport::WorkAccount;
 use stentor_watch::WatchStream;
 use tokio::time::Instant;
 
 use super::WatchService;
 
-/// An interval in which a stream has always had more to send.
+/// Tells the time in which a stream waits for the server from that in which it waits for its client.
 pub(super) struct Lag {
-    begun: Instant,
-    /// The [live cursor](WatchStream::live_cursor) at that time.
-    cursor: Revision,
-    next_check: Instant,
-    /// Time for which the client took no data.
-    blocked: Duration,
     /// When the last frame was returned, and in which [round](WorkAccount::round) of the connection.
-    sent: Option<(Instant, u64)>,
-    /// True if the previous interval has found a backlog of the server.
-    is_late: bool,
-    blame: Blame,
+    sent: Instant,
+    round: u64,
+    /// True until the connection asks for the next frame.
+    is_sending: bool,
+    /// What was left after the last frame.
+    rest: Rest,
+    /// Time for which the client took no data, and which isn't part of an interval yet.
+    blocked: Duration,
+    busy: Option<Box<Busy>>,
+}
+
+/// What a stream has left to send after a frame.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Rest {
+    Nothing,
+    More,
+}
+
+/// A time in which a stream has had more than a frame at each of its turns.
+struct Busy {
+    lateness: Lateness,
+    /// Start of the current interval.
+    begun: Instant,
+    /// Number of events that were sent before it.
+    events: u64,
+    /// The watchers of the stream, and when they were counted.
+    fan_out: Option<(Instant, Vec<FanOut>)>,
 }
 
 impl Lag {
-    pub(super) fn begin(cursor: Revision) -> Lag {
-        let begun = Instant::now();
+    pub(super) fn new() -> Lag {
         Lag {
-            begun,
-            cursor,
-            next_check: begun + TICK,
+            sent: Instant::now(),
+            round: 0,
+            is_sending: false,
+            rest: Rest::Nothing,
             blocked: Duration::ZERO,
-            sent: None,
-            is_late: false,
-            blame: Blame::default(),
+            busy: None,
         }
     }
 
     /// Records that the connection asks for the next frame.
-    pub(super) fn polled(&mut self) {
-        if let Some((at, round)) = self.sent.take()
-            && WorkAccount::was_blocked_since(round)
-        {
-            self.blocked += at.elapsed();
+    pub(super) fn polled(&mut self, stream: &WatchStream, service: &WatchService) {
+        let was_sending = mem::take(&mut self.is_sending);
+        if WorkAccount::was_blocked_since(self.round) {
+            if was_sending {
+                self.blocked += self.sent.elapsed();
+            } else if self.rest == Rest::Nothing {
+                // Only now has it had time to spare. Until then, new events may be waiting at each of its turns.
+                self.end(stream, service);
+            }
         }
     }
 
+    /// Records that the stream waits for events.
+    pub(super) fn idle(&mut self) {
+        self.rest = Rest::Nothing;
+    }
+
     /// Records that the connection gets a frame, and reports the backlog after each interval.
-    pub(super) fn sending(&mut self, stream: &WatchStream, service: &WatchService) {
+    pub(super) fn sending(&mut self, rest: Rest, stream: &WatchStream, service: &WatchService) {
         let now = Instant::now();
-        if now >= self.next_check {
-            self.next_check = now + TICK;
-            let cursor = stream.live_cursor();
-            // A large revision may take many ticks, and tells nothing until it is complete.
-            if cursor != self.cursor {
-                let delivered = cursor.get() - self.cursor.get();
-                let behind = service.hub.tip().revision.next().get() - cursor.get();
-                let delivery = Delivery { elapsed: now - self.begun, blocked: self.blocked, delivered, behind };
-                let rate = self.blame.sustainable_rate(delivery);
-                if let Some(rate) = rate {
-                    service.local.backpressure.report(Backlog::Watchers, rate);
-                }
-                *self = Lag { is_late: rate.is_some(), blame: self.blame, ..Lag::begin(cursor) };
-            }
+        let queued = now - mem::replace(&mut self.sent, now);
+        self.round = WorkAccount::round();
+        self.is_sending = true;
+        if mem::replace(&mut self.rest, rest) == Rest::Nothing && rest == Rest::Nothing {
+            self.blocked = Duration::ZERO;
+            return self.end(stream, service);
         }
-        if self.is_late {
+        let tip = service.hub.tip().revision;
+        let events = stream.sent().events;
+        let busy = self.busy.get_or_insert_with(|| {
+            Box::new(Busy {
+                lateness: Lateness::new(tip, mem::take(&mut self.blocked)),
+                begun: now,
+                events,
+                fan_out: None,
+            })
+        });
+        // A large response may take many ticks, and tells nothing until it is complete.
+        if now >= busy.begun + TICK && events > busy.events {
+            let delivery = Delivery {
+                elapsed: now - mem::replace(&mut busy.begun, now),
+                blocked: mem::take(&mut self.blocked),
+                queued,
+                events: events - mem::replace(&mut busy.events, events),
+                cursor: stream.live_cursor(),
+                tip,
+            };
+            let price = busy.lateness.observe(delivery);
+            busy.report(price, stream, service);
+        }
+        if busy.lateness.is_late() {
             WorkAccount::hurry();
         }
-        self.sent = Some((now, WorkAccount::round()));
+    }
+
+    fn end(&mut self, stream: &WatchStream, service: &WatchService) {
+        if let Some(mut busy) = self.busy.take().filter(|busy| busy.begun.elapsed() < FADE) {
+            let price = busy.lateness.caught_up();
+            busy.report(price, stream, service);
+        }
+    }
+}
+
+impl Busy {
+    fn report(&mut self, price: Option<Backlog>, stream: &WatchStream, service: &WatchService) {
+        let Some(price) = price else { return };
+        // Counting visits every watcher, which is too slow for each tick.
+        self.fan_out.take_if(|(counted, _)| counted.elapsed() > FADE);
+        let (_, fan_out) = self.fan_out.get_or_insert_with(|| {
+            let parts = stream.fan_out(MAX_BACKLOG_BYTES).into_iter();
+            (Instant::now(), parts.map(|(from, of)| FanOut { from, puts: of.puts, deletes: of.deletes }).collect())
+        });
+        service.local.backpressure.report(Backlog { stream: Some(stream.id()), fan_out: fan_out.clone(), ..price });
     }
 }

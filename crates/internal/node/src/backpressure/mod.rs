@@ -1,120 +1,90 @@
-//! Slows writes down while a member can't deliver or reclaim as fast as the cluster writes; see
-//! docs/design/watch.md#backpressure.
+//! Makes a write wait for the backlogs that it adds to, on any member; see docs/design/watch.md#backpressure.
 
-mod controller;
+mod lateness;
+mod schedule;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::thread::available_parallelism;
 use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use prost::Message as _;
 use stentor_proto::peerpb::peer_call::Request;
+use stentor_proto::peerpb::{Backlog, Backlogs};
 use stentor_proto::storagepb::log_entry::Op;
+use stentor_transport::{ClientId, WorkAccount};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::controller::{Blame, Delivery, TICK};
-use self::controller::{Controller, Rates};
+pub use self::lateness::{Delivery, Lateness, TICK};
+pub(crate) use self::schedule::Reason;
+use self::schedule::Schedule;
+pub use self::schedule::{FADE, MAX_BACKLOG_BYTES};
+use crate::metrics::Metrics;
 use crate::node::Node;
-use crate::pacer::Pacer;
 
-/// Minimum weight of each operation of a write. Beyond that, it weighs as much as it has bytes.
-const MIN_WEIGHT: usize = 4 << 10;
-
-/// Weight per second and core that is always admitted.
-const FLOOR_PER_CORE: f64 = 1_000.0 * MIN_WEIGHT as f64;
-
-/// A reason to slow writes down.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Backlog {
-    /// Events that clients are ready to take.
-    Watchers,
-    /// Compacted history whose space is not reclaimed yet.
-    Compaction,
-    /// Any backlog of another member.
-    OtherMember,
-}
-
-impl Backlog {
-    pub(crate) const LABELS: [&str; 3] = ["watchers", "compaction", "other_member"];
-}
+/// Interval at which the other members are told of backlogs.
+const TELL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Collects the reports of backlogs, and delays writes accordingly.
+#[derive(Default)]
 pub struct Backpressure {
-    /// The lowest rate that was reported since the last tick.
-    slowest: Mutex<Option<(Backlog, f64)>>,
+    /// Number of waiting writes of each client that has any. Locked before `schedule`.
+    waiting: Mutex<BTreeMap<ClientId, usize>>,
+    schedule: Mutex<Schedule>,
     reported: Notify,
-    /// Weight of the writes since the last tick.
-    admitted: AtomicU64,
-    /// Weight per second, or 0 for any amount.
-    limit: AtomicU64,
-    pacer: Pacer,
 }
 
 impl Backpressure {
-    pub(crate) fn new() -> Backpressure {
-        let pacer = Pacer::new();
-        Backpressure { slowest: Mutex::new(None), reported: Notify::new(), admitted: 0.into(), limit: 0.into(), pacer }
+    /// Adds or updates a backlog. Repeat it at each [`TICK`] while the backlog lasts.
+    pub fn report(&self, backlog: Backlog) {
+        self.schedule.lock().report(Instant::now(), None, backlog);
+        self.reported.notify_one();
     }
 
-    /// Asks the cluster for at most this many revisions per second. Repeat it at each [`TICK`] while the backlog lasts.
-    pub fn report(&self, backlog: Backlog, revisions_per_second: f64) {
-        let mut slowest = self.slowest.lock();
-        if revisions_per_second < slowest.map_or(f64::INFINITY, |(_, rate)| rate) {
-            *slowest = Some((backlog, revisions_per_second));
-            self.reported.notify_one();
-        }
+    /// Adds or updates the backlogs of another member.
+    pub(crate) fn receive(&self, Backlogs { member, backlogs }: Backlogs) {
+        backlogs.into_iter().for_each(|backlog| self.schedule.lock().report(Instant::now(), Some(member), backlog));
     }
 
     /// Waits until a write of the current client may be proposed. Cancel safe.
-    pub(crate) async fn admit(&self, op: &Op) {
-        let weight = match op {
-            Op::Put(put) => put.encoded_len().max(MIN_WEIGHT),
-            Op::Txn(txn) => txn.encoded_len().max(MIN_WEIGHT * txn.success.len().max(1)),
-            // Deletes release locks and space, and end by themselves when no keys are left.
-            _ => return,
-        } as u64;
-        if let Some(nanos) = weight.saturating_mul(1_000_000_000).checked_div(self.limit.load(Relaxed)) {
-            Box::pin(self.pacer.take(Duration::from_nanos(nanos))).await;
+    pub(crate) async fn admit(&self, op: &Op, metrics: &Metrics) {
+        let client = WorkAccount::client();
+        let (wait, reason) = {
+            let mut waiting = self.waiting.lock();
+            // Clients get equal shares, and so do the writes of a client.
+            let shares = waiting.get(&client).map_or(waiting.len() + 1, |own| waiting.len() * (own + 1));
+            let Some(wait) = self.schedule.lock().book(Instant::now(), op, shares) else { return };
+            *waiting.entry(client).or_default() += 1;
+            wait
+        };
+        scopeguard::defer! {
+            let mut waiting = self.waiting.lock();
+            if let Some(own @ 2..) = waiting.remove(&client) {
+                waiting.insert(client, own - 1);
+            }
         }
-        self.admitted.fetch_add(weight, Relaxed);
+        metrics.slowed_seconds[reason as usize].inc_by(wait.as_secs_f64());
+        // Boxed, so that it doesn't enlarge the future of every write.
+        Box::pin(sleep(wait)).await;
     }
 }
 
-/// Adjusts the limit, and passes this member's reports on to the others. Sleeps while there are neither. Never returns.
-pub(crate) async fn control(node: Arc<Node>) {
-    let local = &node.local;
-    let Backpressure { slowest, reported, admitted, limit, .. } = &local.backpressure;
-    let mut controller = Controller::new(FLOOR_PER_CORE * available_parallelism().map_or(1, usize::from) as f64);
-    let mut reason = Backlog::Watchers;
-    // The request for the other members.
-    let mut request = None;
+/// Passes this member's reports on to the others. Never returns.
+pub(crate) async fn tell_others(node: Arc<Node>) {
+    let Backpressure { schedule, reported, .. } = &node.local.backpressure;
+    let mut told = Instant::now();
     loop {
-        if limit.load(Relaxed) == 0 && request.is_none() {
-            reported.notified().await;
+        reported.notified().await;
+        let backlogs = schedule.lock().own_since(std::mem::replace(&mut told, Instant::now()));
+        if !backlogs.is_empty() {
+            let request = Request::Backlogs(Backlogs { member: node.local.id(), backlogs });
+            let tell = |member| node.replication.backend.call(member, request.clone());
+            let calls = join_all(node.local.other_members().into_iter().map(tell));
+            // A member that misses this request gets the next one.
+            let _ = tokio::join!(timeout(TELL_INTERVAL, calls), sleep(TELL_INTERVAL));
         }
-        let begun = Instant::now();
-        let first = local.view().revision().get();
-        admitted.store(0, Relaxed);
-        let tell = |member| request.clone().map(|request| node.replication.backend.call(member, request));
-        let calls = join_all(local.other_members().into_iter().filter_map(tell));
-        // A member that misses this request gets the next one.
-        let _ = tokio::join!(timeout(TICK, calls), sleep(TICK));
-
-        let seconds = begun.elapsed().as_secs_f64();
-        if limit.load(Relaxed) > 0 {
-            local.metrics.slowed_seconds[reason as usize].inc_by(seconds);
-        }
-        let (backlog, sustainable) = slowest.lock().take().unzip();
-        reason = backlog.unwrap_or(reason);
-        let revisions = (local.view().revision().get() - first) as f64 / seconds;
-        let weight = admitted.load(Relaxed) as f64 / seconds;
-        limit.store(controller.tick(Rates { revisions, sustainable, weight }).map_or(0, |limit| limit as u64), Relaxed);
-        request = sustainable
-            .filter(|rate| reason != Backlog::OtherMember && *rate < 2.0 * revisions)
-            .map(|rate| Request::SlowDown(rate as u64));
     }
 }

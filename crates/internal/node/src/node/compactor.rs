@@ -9,6 +9,7 @@ use stentor_mvcc::{CompactionStep, Lead, ProgressLog};
 use stentor_proto::bug;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
+use stentor_proto::peerpb::Backlog;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::{Answer, Caller};
@@ -20,7 +21,7 @@ use tracing::{error, info};
 
 use super::local::Local;
 use super::writes::Writes;
-use crate::backpressure::{Backlog, TICK};
+use crate::backpressure::TICK;
 use crate::effects::{Effect, Signal};
 use crate::lessor::Lessor;
 use crate::proposals::{Halt, ProposeError};
@@ -137,6 +138,13 @@ impl Compactor {
         });
     }
 
+    /// Asks the cluster for at most this many revisions per second. Each member gets an equal part.
+    fn slow_writes(&self, rate: f64) {
+        let members = self.local.other_members().len() + 1;
+        let nanos_per_event = (1e9 * members as f64 / rate) as u64;
+        self.local.backpressure.report(Backlog { nanos_per_event, late_millis: u64::MAX, ..Backlog::default() });
+    }
+
     /// Reclaims the space of accepted compactions until stopped.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut compactions = self.compacted.subscribe();
@@ -154,7 +162,7 @@ impl Compactor {
                     if let Lead::Overtaken { revisions } = lead
                         && let Some(rate) = speed.add(revisions, begun.elapsed())
                     {
-                        self.local.backpressure.report(Backlog::Compaction, rate * WRITES_PER_RECLAIMED);
+                        self.slow_writes(rate * WRITES_PER_RECLAIMED);
                     }
                     if lead != Lead::Ahead {
                         yield_now().await;

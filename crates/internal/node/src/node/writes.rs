@@ -85,7 +85,7 @@ impl Writes {
         if allowed.is_err() {
             self.reads.authorize(caller, &Request::of_op(op)).await?;
         }
-        self.local.backpressure.admit(op).await;
+        self.local.backpressure.admit(op, &self.local.metrics).await;
         self.proposals.propose(&self.local.store, limit, entry, work).await
     }
 
