@@ -32,7 +32,7 @@ pub(super) enum Rest {
     More,
 }
 
-/// A time in which a stream has had more than a frame at each of its turns.
+/// A time in which a stream has had events at each of its turns.
 struct Busy {
     lateness: Lateness,
     /// Start of the current interval.
@@ -77,9 +77,11 @@ impl Lag {
     pub(super) fn sending(&mut self, rest: Rest, stream: &WatchStream, service: &WatchService) {
         let now = Instant::now();
         let queued = now - mem::replace(&mut self.sent, now);
-        self.round = WorkAccount::round();
+        let has_missed_turns = WorkAccount::was_blocked_since(mem::replace(&mut self.round, WorkAccount::round()));
         self.is_sending = true;
-        if mem::replace(&mut self.rest, rest) == Rest::Nothing && rest == Rest::Nothing {
+        let is_only_frame = mem::replace(&mut self.rest, rest) == Rest::Nothing && rest == Rest::Nothing;
+        // Such a stream isn't late. If its turns are far apart it may soon be, and then its price should be known.
+        if is_only_frame && (has_missed_turns || queued < TICK) {
             self.blocked = Duration::ZERO;
             return self.end(stream, service);
         }
@@ -98,7 +100,7 @@ impl Lag {
             let delivery = Delivery {
                 elapsed: now - mem::replace(&mut busy.begun, now),
                 blocked: mem::take(&mut self.blocked),
-                queued,
+                queued: if is_only_frame { Duration::ZERO } else { queued },
                 events: events - mem::replace(&mut busy.events, events),
                 cursor: stream.live_cursor(),
                 tip,

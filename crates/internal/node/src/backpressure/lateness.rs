@@ -12,14 +12,14 @@ pub const TICK: Duration = Duration::from_millis(20);
 /// Writes never make way for a client that has caused more lag than this.
 const LONG_AGO: Duration = Duration::from_secs(10);
 
-/// An interval in which a stream has filled a frame at each of its turns.
+/// An interval in which a stream has had events at each of its turns.
 #[derive(Clone, Copy, Debug)]
 pub struct Delivery {
     /// Length of the interval.
     pub elapsed: Duration,
     /// The part of it in which the client took no data.
     pub blocked: Duration,
-    /// Time for which the last frame has waited for its turn.
+    /// Time for which more than a frame has waited for the last turn.
     pub queued: Duration,
     /// Number of events sent; at least 1.
     pub events: u64,
