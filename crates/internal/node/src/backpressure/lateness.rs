@@ -84,12 +84,13 @@ impl Lateness {
     fn set_late(&mut self, late: Duration) -> Option<Backlog> {
         let was_late = self.is_late();
         self.late = late;
-        // The surcharge shrinks the backlog, also if several members admit writes. A steeper one would oscillate.
-        let surcharge = (1.0 + late.div_duration_f64(TICK)).sqrt();
+        // Above 1, this shrinks the backlog, also if several members admit writes. A steeper curve would oscillate. Below 1,
+        // it lets writes speed up again after a hiccup.
+        let factor = (late + TICK).div_duration_f64(2 * TICK).sqrt();
         // It is unknown after the first interval. Reporting that would wipe out an earlier price.
         let cost = self.costs[0].min(self.costs[1])?;
         (was_late || self.is_late()).then(|| Backlog {
-            nanos_per_event: cost.mul_f64(surcharge).as_nanos() as u64,
+            nanos_per_event: cost.mul_f64(factor).as_nanos() as u64,
             late_millis: late.as_millis() as u64,
             ..Backlog::default()
         })
