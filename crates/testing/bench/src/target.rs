@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use prost::Message;
+use rustix::process::{Pid, setpriority_process};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::Mode;
 use stentor_harness::process::{Processes, Server};
@@ -260,6 +261,19 @@ impl Target {
     fn pids(&self) -> Result<Vec<u32>> {
         let started = self.servers.iter().map(|server| server.pid().context("a server has ended"));
         started.chain(self.pid.map(Ok)).collect()
+    }
+
+    /// Lowers the priority of the started servers. They would otherwise take the CPU from the one thread that reads for
+    /// all watchers, and its backlog would pass for theirs.
+    pub(crate) fn yield_to_generator(&self) -> Result<()> {
+        for pid in self.servers.iter().filter_map(Server::pid) {
+            for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+                let thread = Pid::from_raw(thread?.file_name().to_string_lossy().parse()?);
+                // The thread may have ended.
+                let _ = setpriority_process(thread, 10);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the resident memory of all members in bytes.

@@ -16,6 +16,9 @@ const P99_MICROS: f64 = 250_000.0;
 /// Searches for the highest offered rate of puts at which their answers, and their events for all `watchers`, are on time.
 pub(super) async fn puts(target: &Target, size: Size, watchers: usize) -> Result<Figures> {
     let watchers = size.or_tiny(watchers, watchers / 500);
+    if size != Size::Tiny && watchers > 0 {
+        target.yield_to_generator()?;
+    }
     let keys = Keys::new("capacity/", 100_000);
     let work = Work::random_puts(&keys, VALUE_SIZE);
     let clients = Clients::connect(target.endpoints(), if watchers == 0 { 100 } else { 1 }).await?;

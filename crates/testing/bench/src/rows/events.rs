@@ -31,6 +31,9 @@ pub(super) async fn fanout_key(target: &Target, size: Size) -> Result<Figures> {
 }
 
 pub(super) async fn fanout_range(target: &Target, size: Size, time: Duration) -> Result<Figures> {
+    if size != Size::Tiny {
+        target.yield_to_generator()?;
+    }
     let (watchers, streams, connections) = size.or_tiny((10_000, 100, 10), (50, 5, 2));
     fanout(target, size, Layout { watchers, streams, connections }, 100, time).await
 }
