@@ -97,7 +97,7 @@ impl TestServer {
     /// Creates a client with the default settings of [`ClientBuilder`].
     pub fn client(&self) -> Client {
         // The address and the seed are valid by construction.
-        self.builder().build().unwrap_or_else(|error| unreachable!("a client of the test server: {error}"))
+        self.builder().build().unwrap_or_else(|error| unreachable!("a client of the test server: {error:#}"))
     }
 
     /// Returns a builder for a client of this server. Its random jitter is the same in every run.

@@ -119,7 +119,7 @@ impl Client {
     /// let hurried = client.with_call_timeout(Duration::from_millis(300));
     /// match hurried.put("/seen", "now").await {
     ///     Err(error) if error.may_have_applied() => println!("sent, and no answer yet"),
-    ///     Err(error) => println!("not done: {error}"),
+    ///     Err(error) => println!("not done: {error:#}"),
     ///     Ok(revision) => println!("done at revision {revision}"),
     /// }
     /// # Ok(())
@@ -149,7 +149,7 @@ impl Client {
     /// }
     /// if let Err(error) = client.close().await {
     ///     // For example: 2 leases could not be revoked and expire by themselves
-    ///     eprintln!("{error}");
+    ///     eprintln!("{error:#}");
     /// }
     /// # Ok(())
     /// # }

@@ -385,7 +385,7 @@ impl Hub {
                 Action::RequestVersion => self.request_version(id),
                 Action::Read { number, key } => self.read(id, number, key),
                 Action::Refused { id: watcher_id, watcher, error, pause } => {
-                    tracing::debug!(%error, "watcher refused; retrying with a new token");
+                    tracing::debug!(error = format_args!("{error:#}"), "watcher refused; retrying with a new token");
                     let token = driver.token;
                     self.group_of.remove(&watcher_id);
                     self.fetch_token(watcher_id, watcher, &error, token, pause);

@@ -104,16 +104,16 @@ async fn servers_signed_by_the_authority_are_trusted() {
 async fn servers_with_another_authority_or_name_are_refused() {
     let scene = Scene::new(None).await;
     let error = scene.connect(Tls::new().ca_pem(Authority::new().pem)).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
-    assert!(error.to_string().contains("UnknownIssuer") && !error.is_retryable(), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Tls, "{error:#}");
+    assert!(format!("{error:#}").contains("UnknownIssuer") && !error.is_retryable(), "{error:#}");
     assert!(error.source().is_some_and(|source| source.is::<rustls::Error>()), "{error:?}");
     let error = scene.call(scene.trust().server_name("b")).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Tls, "{error:#}");
     // The address doesn't match the name in the certificate.
     scene.server.open_with("10.0.0.1:1", acceptor(&scene.authority.sign("a", &["a"]), None, &scene.shown));
     let by_address = || scene.server.by_address(&["https://10.0.0.1:1"]);
     let error = by_address().tls(scene.trust()).connect().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Tls, "{error:#}");
     by_address().tls(scene.trust().server_name("a")).connect().await.unwrap();
 }
 
@@ -127,15 +127,15 @@ async fn directly_trusted_certificates_are_accepted() {
     }
     let connect = async |address: &str, trusted: &Identity| {
         let tls = Tls::new().ca_pem(trusted.certificate.clone());
-        scene.server.by_address(&[address]).tls(tls).connect().await.map(|_| ()).map_err(|error| error.to_string())
+        scene.server.by_address(&[address]).tls(tls).connect().await.map(|_| ()).map_err(|error| format!("{error:#}"))
     };
     connect("a:1", &own).await.unwrap();
     let error = connect("b:1", &own).await.unwrap_err();
-    assert!(error.contains("not valid for name"), "{error}");
+    assert!(error.contains("not valid for name"), "{error:#}");
     let error = connect("a:2", &expired).await.unwrap_err();
-    assert!(error.contains("expired"), "{error}");
+    assert!(error.contains("expired"), "{error:#}");
     let error = connect("a:1", &Identity::self_signed_with_ca_flag(&["a"], 2200)).await.unwrap_err();
-    assert!(error.contains("TLS failed"), "{error}");
+    assert!(error.contains("TLS failed"), "{error:#}");
 }
 
 #[cfg(feature = "tls-aws-lc")]
@@ -150,7 +150,7 @@ async fn p521_keys_need_aws_lc() {
     let with = |provider: CryptoProvider| Tls::new().ca_pem(server.certificate.clone()).provider(provider.into());
     scene.connect(with(cryptography::default_provider())).await.unwrap();
     let error = scene.connect(with(ring::default_provider())).await.unwrap_err();
-    assert!(error.to_string().contains("enable the feature `tls-aws-lc`"), "{error}");
+    assert!(format!("{error:#}").contains("enable the feature `tls-aws-lc`"), "{error:#}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,8 +158,8 @@ async fn connecting_with_tls_to_a_plain_server_explains_the_mistake() {
     let scene = Scene::new(None).await;
     scene.server.open("b:1");
     let error = scene.server.by_address(&["https://b:1"]).tls(scene.trust()).connect().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
-    assert!(error.to_string().contains("the server does not use TLS: use http://"), "{error}");
+    assert_eq!(error.kind(), ErrorKind::Tls, "{error:#}");
+    assert!(format!("{error:#}").contains("the server does not use TLS: use http://"), "{error:#}");
 }
 
 /// A call doesn't wait for its deadline, since only an operator can change its result.
@@ -219,8 +219,8 @@ async fn client_certificates_are_required_and_verified() {
     let stranger = Authority::new().sign("me", &[]);
     for tls in [scene.trust(), scene.trust().identity_pem(stranger.certificate, stranger.key)] {
         let error = scene.call(tls).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Tls, "{error}");
-        assert!(error.to_string().contains("received fatal alert"), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Tls, "{error:#}");
+        assert!(format!("{error:#}").contains("received fatal alert"), "{error:#}");
     }
 }
 
@@ -296,14 +296,14 @@ async fn raw_connections_use_the_same_tls_settings() {
     let get = || RangeRequest { key: "k".into(), ..RangeRequest::default() };
     assert_eq!(known.call(get()).await.unwrap().kvs[0].value, "v");
     let error = connect(Tls::new().ca_pem(Authority::new().pem)).await.unwrap_err();
-    assert!(matches!(error, raw::Error::Tls { .. }), "{error}");
+    assert!(matches!(error, raw::Error::Tls { .. }), "{error:#}");
     // The server refuses the client certificate after the handshake.
     let error = connect(scene.trust()).await.unwrap_err();
-    assert!(matches!(error, raw::Error::Tls { .. }), "{error}");
+    assert!(matches!(error, raw::Error::Tls { .. }), "{error:#}");
     let error = connect(Tls::new().ca_file("/nonexistent/ca.pem")).await.unwrap_err();
-    assert!(matches!(error, raw::Error::Settings(_)), "{error}");
+    assert!(matches!(error, raw::Error::Settings(_)), "{error:#}");
     let error = raw::Client::connect_with(scene.server.by_address(&["https://a:1"])).await.unwrap_err();
-    assert!(matches!(error, raw::Error::InvalidEndpoint(_)), "{error}");
+    assert!(matches!(error, raw::Error::InvalidEndpoint(_)), "{error:#}");
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn invalid_tls_settings_are_refused_when_building() {
     ] {
         let error = build(tls);
         assert_eq!(error.kind(), ErrorKind::Tls);
-        assert!(error.to_string().contains(word), "{word}: {error}");
+        assert!(format!("{error:#}").contains(word), "{word}: {error:#}");
     }
     let missing = build(Tls::new().ca_file("/nonexistent/ca.pem"));
     assert!(missing.source().is_some_and(|source| source.is::<std::io::Error>()), "{missing:?}");
@@ -345,7 +345,7 @@ fn system_roots_can_be_added() {
     // The system may have no authorities. Then only the given one is trusted.
     let tls = Tls::new().ca_pem(Authority::new().pem).native_roots();
     if let Err(error) = Client::builder(["https://a:1"]).tls(tls).build() {
-        assert!(error.to_string().contains("the system's CAs"), "{error}");
+        assert!(format!("{error:#}").contains("the system's CAs"), "{error:#}");
     }
 }
 
@@ -354,7 +354,7 @@ fn system_roots_can_be_added() {
 async fn public_roots_include_no_private_authority() {
     let scene = Scene::new(None).await;
     let error = scene.connect(Tls::new().webpki_roots()).await.unwrap_err();
-    assert!(error.to_string().contains("UnknownIssuer"), "{error}");
+    assert!(format!("{error:#}").contains("UnknownIssuer"), "{error:#}");
     scene.connect(scene.trust().webpki_roots()).await.unwrap();
 }
 

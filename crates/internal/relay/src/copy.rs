@@ -34,7 +34,7 @@ pub enum CopyError {
     #[error("the source has compacted changes that this relay has not copied: a new copy is needed")]
     Compacted,
     /// The source was restored from a backup, or is another cluster.
-    #[error("the source has another history than this copy, so a new copy is needed: {0}")]
+    #[error("the source has another history than this copy, so a new copy is needed: {0:#}")]
     Replaced(Error),
     /// The keys differ, most likely because the source was restored from a backup and has reached the same revision.
     #[error(

@@ -228,7 +228,7 @@ impl Server {
     /// Errors call the server `in-process:2379`, and the audit log calls the client `127.0.0.1:1`. Neither port is used.
     pub fn client(&self) -> Client {
         // The endpoint and the default settings are valid.
-        self.client_builder().build().unwrap_or_else(|error| unreachable!("a client in this process: {error}"))
+        self.client_builder().build().unwrap_or_else(|error| unreachable!("a client in this process: {error:#}"))
     }
 
     /// Like [`client`](Self::client), with further settings. Don't set TLS or a connector.

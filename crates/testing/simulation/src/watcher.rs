@@ -172,7 +172,7 @@ pub(crate) enum End {
 
 impl End {
     fn of(error: &Error) -> End {
-        End::Error { kind: error.kind(), compact_revision: error.compact_revision(), text: error.to_string() }
+        End::Error { kind: error.kind(), compact_revision: error.compact_revision(), text: format!("{error:#}") }
     }
 }
 
@@ -345,7 +345,7 @@ fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
             Item::Progress(revision.get())
         }
         WatchItem::Interrupted(Interruption::Broken { error, .. }) => {
-            world.trace_watch(at, format_args!("is interrupted: {error}"));
+            world.trace_watch(at, format_args!("is interrupted: {error:#}"));
             let endpoint = error.endpoint().map(Endpoint::to_string).unwrap_or_default();
             if error.to_string().contains(EtcdError::NoLeader.text()) {
                 world.edit(at, |record| record.leaderless = Some(endpoint.clone()));

@@ -243,6 +243,6 @@ fn ended(error: &Error) -> FeedItem {
     match error.compact_revision() {
         Some(compacted) => FeedItem::Compacted(compacted),
         None if matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::Closed) => FeedItem::Lost,
-        None => FeedItem::Failed(format!("stentor: the source refuses this watch to the relay: {error}")),
+        None => FeedItem::Failed(format!("stentor: the source refuses this watch to the relay: {error:#}")),
     }
 }
