@@ -49,6 +49,9 @@ pub mod durable;
 pub mod failpoints;
 #[doc(hidden)]
 pub mod invariants;
+#[cfg(feature = "internal")]
+#[doc(hidden)]
+pub mod placeholder;
 
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{Code, EtcdError};

@@ -21,8 +21,8 @@ pub const FORMAT: u32 = 1;
 pub const BLOCK: u64 = 512;
 /// Size in bytes of the SHA-256 at the end of a file or a Maintenance.Snapshot stream.
 pub const HASH: u64 = 32;
-/// Name of the file that describes a data directory. etcd doesn't start on a directory with such a file.
-pub const MEMBER_FILE: &str = "member";
+/// Name of the file that says which member a data directory belongs to.
+pub const MEMBER_FILE: &str = "identity";
 /// Content of that file in a directory with a snapshot to restore, until the server has restored it.
 pub const RESTORE_NOTE: &str = "This is a data directory of Stentor, with a snapshot that its first start restores.\n";
 /// Maximum size of the header message in bytes.

@@ -1,6 +1,6 @@
 //! The data directory: its contents, and how the store in it is opened.
 //!
-//! A first start writes the file `member` without ids, creates the store and then the log, and finally adds the ids to
+//! A first start writes the file `identity` without ids, creates the store and then the log, and finally adds the ids to
 //! the file. So a store without a log may be that of an interrupted first start, but whatever else is missing was lost.
 
 mod aside;
@@ -27,9 +27,9 @@ use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::snapshot::Uncached;
 use stentor_node::{Damage, Joined, Node, Storage, begin_restored};
-use stentor_proto::durable;
 use stentor_proto::snapshot::{BLOCK, HASH, read_restore};
 use stentor_proto::storagepb::Identity;
+use stentor_proto::{durable, placeholder};
 use stentor_raft::log::SystemDisk;
 use stentor_state::Store;
 use stentor_state::snapshot::{self, RestoreOptions};
@@ -105,17 +105,18 @@ impl DataDir {
             self.restore_snapshot(&contents)?;
             contents = self.contents()?;
         }
-        // This precedes all writes below: a new file `member` or a new store would hide that the old one was lost.
+        // This precedes all writes below: a new file `identity` or a new store would hide that the old one was lost.
         if let Some(fault) = contents.fault() {
             return Err(fault.into());
         }
         match contents.member {
             Found::RestoreNote => return Err(DataDirError::SnapshotMissing { path: self.path.clone() }),
-            // The file precedes the store, so that etcd refuses the directory as soon as it has data.
             Found::Missing if contents.is_new() => self.write(&MemberFile::default())?,
-            Found::Missing => warn!("the file `member` is missing: writing it again if the store and the log agree"),
+            Found::Missing => warn!("the file `identity` is missing: writing it again if the store and the log agree"),
             _ => {}
         }
+        // This precedes the store, so that etcd refuses the directory as soon as it has data.
+        placeholder::create(&self.path).map_err(|cause| self.failed(cause))?;
         let if_missing = if contents.needs_store() { IfMissing::Fail } else { IfMissing::Create };
         let (engine, received) = stores::open(&self.path, if_missing, stores::options(cache_bytes))?;
         match (contents.ownership(), stentor_state::identity(&*engine)?) {
@@ -142,16 +143,16 @@ impl DataDir {
         Storage { engine, log: Arc::new(self.log.clone()), received: Arc::new(received), archive }
     }
 
-    /// Adds the ids of a member that has just started to the file `member`, unless it has them.
+    /// Adds the ids of a member that has just started to the file `identity`, unless it has them.
     pub(crate) fn claim(&self, node: &Node) -> Result<(), DataDirError> {
         // Prefer the file: after a crash, the store lags behind it until the log is applied.
-        match self.read()?.member {
-            Some(named) if named.log_id.is_some() => Ok(()),
-            _ => self.record(Ownership::of(node)),
+        if self.read()?.member.is_none_or(|named| named.log_id.is_none()) {
+            self.record(Ownership::of(node))?;
         }
+        placeholder::complete(&self.path).map_err(|cause| self.failed(cause))
     }
 
-    /// Updates the file `member`, for a member whose store is intact.
+    /// Updates the file `identity`, for a member whose store is intact.
     pub(crate) fn record(&self, mut member: Ownership) -> Result<(), DataDirError> {
         let old = self.read()?;
         member.lineage = member.lineage.or_else(|| old.member.as_ref()?.lineage);
@@ -171,13 +172,13 @@ impl DataDir {
         }
     }
 
-    /// Notes damage in the file `member`, so that no later start uses this data.
+    /// Notes damage in the file `identity`, so that no later start uses this data.
     pub(crate) fn note_damage(&self, damage: &dyn std::error::Error) -> Result<(), DataDirError> {
         let old = self.read()?;
         if old.damage.is_some() { Ok(()) } else { self.write(&MemberFile { damage: Some(damage.to_string()), ..old }) }
     }
 
-    /// Returns the member that damaged data belongs to. Returns `None` if neither the file `member` nor the store says
+    /// Returns the member that damaged data belongs to. Returns `None` if neither the file `identity` nor the store says
     /// so, or if they contradict each other: either may be a copy from elsewhere.
     pub(crate) fn ownership(&self) -> Result<Option<Ownership>, DataDirError> {
         let file = self.read()?;
@@ -224,7 +225,7 @@ impl DataDir {
         Contents::of(&self.path, &self.log_path)
     }
 
-    /// Returns what the file `member` says, which is nothing unless it is valid.
+    /// Returns what the file `identity` says, which is nothing unless it is valid.
     fn read(&self) -> Result<MemberFile, DataDirError> {
         match MemberFile::read(&self.path).map_err(|cause| self.failed(cause))? {
             Found::Valid(file) => Ok(file),
@@ -295,7 +296,7 @@ pub(crate) fn quoted(path: &Path) -> String {
     if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
-/// Checks the ids of a store against those in the file `member`. [`Node::start`] checks the log against the store.
+/// Checks the ids of a store against those in the file `identity`. [`Node::start`] checks the log against the store.
 ///
 /// The lineage is not compared: when a new one begins, either may learn of it first.
 fn compare(named: &Ownership, stored: &Identity) -> Result<(), Fault> {
@@ -316,7 +317,9 @@ pub(crate) fn keep_etcd_out(path: &Path) -> Result<(), DataDirError> {
         Found::Missing => MemberFile::default().write(path),
         _ => Ok(()),
     });
-    marked.map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))
+    marked
+        .and_then(|()| placeholder::create(path))
+        .map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))
 }
 
 /// Returns whether the data contains a membership; false if it can't be read. Changes nothing.
@@ -408,7 +411,7 @@ mod tests {
         let engine = open(path, &path.join(LOG)).unwrap().engine;
         let view = Store::open_shared(engine, StoreOptions::default()).unwrap().view();
         assert_eq!(view.pair_at(b"k", Revision::new(2).unwrap()).unwrap().unwrap().value, "v");
-        assert_eq!(files::names(path).unwrap(), [LOG, MEMBER_FILE, LOCK, STORE]);
+        assert_eq!(files::names(path).unwrap(), [MEMBER_FILE, LOG, "member", LOCK, STORE]);
     }
 
     #[test]
@@ -536,7 +539,7 @@ mod tests {
 
     #[test]
     fn an_interrupted_first_start_is_continued() {
-        for files in [&[LOCK, "member.tmp"][..], &[MEMBER_FILE], &[MEMBER_FILE, "store/FORMAT.tmp"]] {
+        for files in [&[LOCK, "identity.tmp"][..], &[MEMBER_FILE], &[MEMBER_FILE, "store/FORMAT.tmp"]] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path();
             for file in files.iter().map(|name| path.join(name)) {

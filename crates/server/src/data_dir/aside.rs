@@ -39,7 +39,7 @@ pub(super) fn is_any_open(path: &Path) -> io::Result<bool> {
     Ok(parts(path)?.iter().any(|name| stores::is_open(&path.join(name))))
 }
 
-/// Moves the data of a member aside, and replaces its file `member` by `next`. Other files, such as certificates, stay.
+/// Moves the data of a member aside, and replaces its file `identity` by `next`. Other files, such as certificates, stay.
 /// Returns the folder, unless there was nothing to move.
 pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Result<Option<PathBuf>> {
     let moving = path.join(MOVING);
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn an_interrupted_move_is_continued() {
-        let moved = ["history", "log", log::NOTE, MEMBER_FILE, "store", "store.present", "store.received.1"];
+        let moved = ["history", MEMBER_FILE, "log", log::NOTE, "store", "store.present", "store.received.1"];
         for done in 0..=4 {
             let folder = tempfile::tempdir().unwrap();
             let path = &folder.path().join("data");

@@ -1,7 +1,8 @@
-//! Determines the contents of a data directory from its file names and from the file `member`.
+//! Determines the contents of a data directory from its file names and from the file `identity`.
 
 use std::path::Path;
 
+use stentor_proto::placeholder;
 use stentor_raft::log;
 
 use super::cache::CACHE;
@@ -43,10 +44,11 @@ impl Contents {
         };
         let is_of_member = contents.is_of_member() || contents.has_log;
         let has_only = |kind: &str| !is_of_member && names.iter().any(|name| name.starts_with(kind));
+        let is_of_etcd = placeholder::is_of_etcd(path).map_err(unreadable(path))?;
         let path = path.to_path_buf();
         match contents.member {
-            Found::Directory if contents.holds_keys() => Err(DataDirError::UsedByEtcd { path }),
-            Found::Directory => Err(DataDirError::OfEtcd { path }),
+            _ if is_of_etcd && contents.holds_keys() => Err(DataDirError::UsedByEtcd { path }),
+            _ if is_of_etcd => Err(DataDirError::OfEtcd { path }),
             Found::Newer(found) => Err(DataDirError::TooNew { path, found, supported: FORMAT }),
             _ if has_only(CACHE) => Err(DataDirError::OfJournal { path }),
             _ if has_only(COPY) => Err(DataDirError::OfRelay { path }),
@@ -77,7 +79,7 @@ impl Contents {
         self.holds_keys() || self.ownership().is_some()
     }
 
-    /// Returns the member that the file `member` names.
+    /// Returns the member that the file `identity` names.
     pub(crate) fn ownership(&self) -> Option<&Ownership> {
         match &self.member {
             Found::Valid(file) => file.member.as_ref(),

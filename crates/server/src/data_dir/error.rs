@@ -128,13 +128,13 @@ pub(crate) enum DataDirError {
 pub(crate) enum Fault {
     #[error("an earlier run has found damage: {0}")]
     Noted(String),
-    #[error("the file `member` is damaged")]
+    #[error("the file `identity` is damaged")]
     MemberFile,
     #[error("the store is missing, although --data-dir or --wal-dir contains other files of a member")]
     StoreMissing,
-    #[error("the store is empty, although the file `member` names a member that has run here")]
+    #[error("the store is empty, although the file `identity` names a member that has run here")]
     StoreEmpty,
-    #[error("the store and the file `member` name different {0}s")]
+    #[error("the store and the file `identity` name different {0}s")]
     Differs(&'static str),
     #[error("a repair was interrupted")]
     RepairInterrupted,

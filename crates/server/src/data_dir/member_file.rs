@@ -1,9 +1,7 @@
-//! The file `member`, which says whose data a directory contains.
+//! The file `identity`, which says whose data a directory contains.
 //!
 //! It consists of a JSON object and a line with the SHA-1 of everything before that line. Later formats must keep this
 //! line and the field `format`, so that this version can tell them from damage.
-//!
-//! etcd keeps its data in a directory of the same name, so this file also prevents etcd from starting here.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -27,8 +25,6 @@ pub(super) const FORMAT: u32 = 1;
 #[allow(clippy::large_enum_variant, reason = "there is one at a time")]
 pub(super) enum Found {
     Missing,
-    /// A directory, which etcd has created.
-    Directory,
     /// The note of `stentorctl snapshot restore`.
     RestoreNote,
     /// An empty or damaged file.
@@ -143,7 +139,6 @@ impl MemberFile {
             Ok(bytes) if bytes == RESTORE_NOTE.as_bytes() => Ok(Found::RestoreNote),
             Ok(bytes) => Ok(decode(&bytes).unwrap_or(Found::Invalid)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Found::Missing),
-            Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(Found::Directory),
             Err(_) if stays_unreadable(&directory.join(MEMBER_FILE)) => Ok(Found::Invalid),
             Err(error) => Err(error),
         }

@@ -59,7 +59,7 @@ impl Restorable {
         let Restorable { store, source } = self;
         drop(store);
         let Source::Snapshot { path, .. } = &source else { return Ok(()) };
-        // The cache precedes the new file `member`, so that a start without --journal never finds the directory new.
+        // The cache precedes the new file `identity`, so that a start without --journal never finds the directory new.
         files::remove_all(&path.join(RESTORING))
             .and_then(|()| fs::create_dir(path.join(CACHE)))
             .and_then(|()| fs::remove_file(path.join(SNAPSHOT)))

@@ -311,7 +311,7 @@ impl Salvage<'_> {
     /// Returns the store of this member with which the log leads furthest.
     fn best(&self, candidates: Vec<Candidate>) -> Result<Option<(Candidate, Option<Remains>)>, SalvageError> {
         let disk = &self.directory.log;
-        // A store is from elsewhere if the file `member` and the log agree against it.
+        // A store is from elsewhere if the file `identity` and the log agree against it.
         let named = self.named_log();
         let agreed = match named {
             Some(_) if Remains::find(disk, named, LogPosition::default())?.is_found() => named,

@@ -15,7 +15,7 @@ use super::{Failure, Host, repair};
 use crate::config::Config;
 use crate::data_dir::{self, Cache, Contents, DataDir, DataDirError, Ownership};
 
-/// Interval at which changes of the membership are copied to the file `member`.
+/// Interval at which changes of the membership are copied to the file `identity`.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The data directory. It is locked from when it is opened until it is dropped.
@@ -91,7 +91,7 @@ impl Data for Directory {
         // Recording would erase the note of a damaged store, and copy the members from it.
         let Some(directory) = self.of_raft.as_ref().filter(|_| node.integrity.damage().is_none()) else { return true };
         let recorded = directory.record(Ownership::of(node));
-        recorded.inspect_err(|error| warn!(%error, "can't update the file `member`")).is_ok()
+        recorded.inspect_err(|error| warn!(%error, "can't update the file `identity`")).is_ok()
     }
 
     async fn keep_recording(&self, node: &Node) -> Infallible {
@@ -110,7 +110,7 @@ impl Data for Directory {
         if let Some(directory) = &self.of_raft
             && let Err(error) = directory.note_finding(&damage)
         {
-            error!(%error, "can't note the damage in the file `member`: a later start may not notice it at once");
+            error!(%error, "can't note the damage in the file `identity`: a later start may not notice it at once");
         }
         if let Some(cache) = &self.of_journal
             && let Err(error) = cache.note_damage(&damage)

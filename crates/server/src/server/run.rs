@@ -59,7 +59,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     let serving = async {
         // Probes and metrics come first, since the steps below wait for other members without a time limit.
         attach(&instance.clients, metrics_only, &for_metrics, &member.metrics_app(), client_tls.as_ref())?;
-        // Claim before listening to members. Until the file `member` has the ids, lost files may be taken for an
+        // Claim before listening to members. Until the file `identity` has the ids, lost files may be taken for an
         // interrupted first start, and created again without the votes and entries that they held.
         data.claim(&node)?;
         node.check_against_others().await?;

@@ -243,7 +243,7 @@ impl WorldState {
     }
 
     /// Returns whether the flags of a host still lead to another member. If not, a real member finds the others in its
-    /// file `member`, which disks in memory lack.
+    /// file `identity`, which disks in memory lack.
     pub(crate) fn flags_name_a_member(&self, host: usize) -> bool {
         let Some(current) = &self.changed_cluster else { return true };
         let flags = match self.hosts.get(host).map(|host| &host.role) {

@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicBool;
 use stentor_cli::snapshot::Format;
 use stentor_mvcc::snapshot::Uncached;
 use stentor_proto::durable;
+use stentor_proto::placeholder;
 use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};
 use stentor_proto::storagepb::{self, MemberRecord};
 
@@ -212,6 +213,7 @@ fn place(
         // If the note remains, the next attempt only needs another directory.
         let _ = fs::remove_file(&note);
     })?;
+    placeholder::complete(dir).map_err(failed("write", dir))?;
     // The directory may be new, so make its own name durable as well.
     fs::canonicalize(dir).and_then(|dir| durable::sync(durable::parent(&dir))).map_err(failed("write", dir))
 }
@@ -267,6 +269,7 @@ mod tests {
         assert_eq!(restore_of.members, []);
         assert_eq!(placed[rest.position() as usize..], fs::read(&file).unwrap());
         assert_eq!(fs::read_to_string(dir.join(MEMBER_FILE)).unwrap(), RESTORE_NOTE);
+        assert!(dir.join("member/snap/db").is_file() && dir.join("member/wal").is_dir());
         assert!(run(restore(&file, &dir)).unwrap_err().message.unwrap().contains("not empty"));
 
         let mounted = temp.path().join("mounted");

@@ -173,17 +173,33 @@ async fn each_start_checks_earlier_damage_again() {
 }
 
 #[tokio::test]
-async fn etcd_does_not_start_on_a_data_directory() {
+async fn a_data_directory_looks_like_one_of_etcd_but_etcd_does_not_start_on_it() {
     let mut server = start(&[]);
     let written = Written::to(&server).await;
+    // k0s looks for the first, and RKE2 for the second.
+    let [database, wal] = ["member/snap/db", "member/wal"].map(|name| server.data_dir().join(name));
+    assert!(database.is_file() && wal.is_dir());
+    // A start restores them.
+    fs::write(&database, "").unwrap();
+    fs::remove_dir(&wal).unwrap();
+    server.restart().unwrap();
+    assert!(wal.is_dir());
     stop(&mut server).await;
     for release in Release::all_or_skip() {
         let mut etcd = Server::new(&release.etcd, &[]).unwrap();
         etcd.set_data_dir(server.data_dir());
-        for flags in [Vec::new(), vec![format!("--wal-dir={}", etcd.path("wal").display())]] {
+        for flags in [
+            Vec::new(),
+            vec!["--force-new-cluster".to_owned()],
+            vec![format!("--wal-dir={}", etcd.path("wal").display())],
+        ] {
             etcd.flags = flags;
             etcd.spawn().unwrap();
-            assert!(!etcd.ended().await.unwrap().success() && etcd.log().contains("member"), "{}", etcd.log_tail());
+            assert!(
+                !etcd.ended().await.unwrap().success() && etcd.log().contains("invalid database"),
+                "{}",
+                etcd.log_tail()
+            );
         }
     }
     server.spawn().unwrap();
@@ -195,15 +211,14 @@ async fn data_is_intact_after_etcd_was_started_on_it() {
     let mut server = start(&[]);
     let written = Written::to(&server).await;
     stop(&mut server).await;
-    // etcd starts only if the file was removed.
+    // etcd starts only if the placeholder was removed.
     let member = server.data_dir().join("member");
-    fs::remove_file(&member).unwrap();
-    fs::create_dir_all(member.join("snap")).unwrap();
+    fs::write(member.join("snap/db"), [0; 16 << 10]).unwrap();
     says(&refusal(&mut server).await, &format!("move `member` out of {}", server.data_dir().display()));
     fs::rename(&member, server.path("of etcd")).unwrap();
     server.spawn().unwrap();
     written.is_served_by(&mut server).await;
-    assert!(member.is_file());
+    assert!(member.join("snap/db").is_file());
 }
 
 #[tokio::test]
@@ -212,7 +227,7 @@ async fn a_damaged_copy_is_replaced_and_no_member_starts_on_one() {
     let written = Written::to(&source).await;
     let mut relay = Server::start_relay(stentor(), &source.endpoint(), &[]).unwrap();
     stop(&mut relay).await;
-    assert!(relay.data_dir().join("member").is_file(), "etcd must not start there");
+    assert!(relay.data_dir().join("member/snap/db").is_file(), "etcd must not start there");
     relay.source = None;
     says(&refusal(&mut relay).await, "is the directory of a relay");
     relay.source = Some(source.endpoint());

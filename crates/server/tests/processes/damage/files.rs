@@ -29,7 +29,7 @@ pub(super) enum Part {
 
 /// Each part, with its description.
 pub(super) const PARTS: [(Part, &str); 15] = [
-    (Part::Member, "`member`"),
+    (Part::Member, "`identity`"),
     (Part::Segment, "the newest segment of the log"),
     (Part::EndNote, "`log.end`"),
     (Part::Log, "the whole log"),
@@ -141,7 +141,7 @@ impl Part {
         let largest =
             |files: Vec<PathBuf>| Vec::from_iter(files.into_iter().max_by_key(|f| f.metadata().unwrap().len()));
         let paths = match self {
-            Part::Member => vec![data_dir.join("member")],
+            Part::Member => vec![data_dir.join("identity")],
             Part::Segment => Vec::from_iter(named(&data_dir.join("log"), |name| name.ends_with(".log")).pop()),
             Part::EndNote => vec![data_dir.join("log.end")],
             Part::Log => vec![data_dir.join("log")],
