@@ -41,7 +41,8 @@ fn assert_found(found: &[String], expected: &[&str]) {
 fn start_with_tls(dir: &Path, requires_certificates: bool) -> Server {
     let flags = [("cert-file", "tls.crt"), ("key-file", "tls.key"), ("trusted-ca-file", "ca.crt")];
     let flags = flags.map(|(flag, file)| format!("--{flag}={}/m/{file}", dir.display()));
-    let flags: Vec<_> = flags.iter().take(if requires_certificates { 3 } else { 2 }).map(String::as_str).collect();
+    let flags = flags.iter().map(String::as_str).chain(["--client-cert-auth"]);
+    let flags: Vec<_> = flags.take(if requires_certificates { 4 } else { 2 }).collect();
     Server::start_with(programs::stentor(), &flags, |server| server.https = true).unwrap()
 }
 

@@ -58,7 +58,12 @@ pub trait Requirements: Debug + Send + Sync {
     ///
     /// # Errors
     /// Returns the reason for refusing it.
-    fn check(&self, certificate: &CertificateDer<'_>, further: &[CertificateDer<'_>]) -> Result<(), CertificateError>;
+    fn check(
+        &self,
+        certificate: &CertificateDer<'_>,
+        further: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), CertificateError>;
 }
 
 /// The servers that a [`ServerVerifier`] accepts.
@@ -94,7 +99,7 @@ impl ServerCertVerifier for ServerVerifier {
                 .or_else(|refusal| trust.overrule(refusal, certificate))?;
             verify_server_name(&parsed, name)?;
             if let Some(requirements) = requirements {
-                requirements.check(certificate, further)?;
+                requirements.check(certificate, further, now)?;
             }
         }
         Ok(ServerCertVerified::assertion())

@@ -230,8 +230,8 @@ fn identify(accounts: &Accounts, call: CallInfo<'_>) -> Result<Caller, TokenErro
     match token(call.headers) {
         Some(token) => Ok(accounts.identify(token)?.unwrap_or_default()),
         None => Ok(match call.extensions.get::<CertificateName>() {
-            Some(CertificateName(name)) if !name.is_empty() && !call.headers.contains_key(FORWARDED) => {
-                Caller::named(name.clone())
+            Some(CertificateName(name)) if !call.headers.contains_key(FORWARDED) => {
+                accounts.identify_certificate(name).unwrap_or_default()
             }
             _ => Caller::Anonymous,
         }),
@@ -248,7 +248,9 @@ pub fn user(accounts: &Accounts, call: CallInfo<'_>) -> Option<Arc<str>> {
 
 /// Returns the token of a call: the metadata `token`, or `authorization`, which the JSON gateway of etcd uses.
 fn token(headers: &HeaderMap) -> Option<&str> {
-    let token = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))?.to_str().ok()?;
+    let token = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))?;
+    // A token that isn't text is invalid, rather than missing.
+    let token = token.to_str().unwrap_or_default();
     Some(token.strip_prefix("Bearer ").unwrap_or(token))
 }
 

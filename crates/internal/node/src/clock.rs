@@ -56,6 +56,12 @@ impl Clock {
         self.at(Instant::now()).unwrap_or_else(|| (self.system_unix_ms)())
     }
 
+    /// Returns the time of this machine. Credentials depend on it: the cluster time follows a correction only after a
+    /// minute, and other issuers don't know it.
+    pub(crate) fn system_unix_ms(&self) -> u64 {
+        (self.system_unix_ms)()
+    }
+
     /// Returns the cluster time at an instant, if this clock is set.
     pub(crate) fn at(&self, instant: Instant) -> Option<u64> {
         self.origin().map(|origin| self.time_of(origin, instant))

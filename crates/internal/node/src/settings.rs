@@ -68,6 +68,8 @@ pub struct Settings {
     pub history_retention: Option<Retention>,
     /// Stores the user's name with each change that this member proposes.
     pub records_users: bool,
+    /// Takes the common name of a client's certificate for its user.
+    pub certificates_name_users: bool,
     /// Revisions deleted in one step of a compaction; at least 1.
     pub compaction_batch_limit: usize,
     /// Pause between two steps of a compaction.
@@ -185,6 +187,7 @@ mod tests {
                 auto_compaction: AutoCompaction::Off,
                 history_retention: None,
                 records_users: false,
+                certificates_name_users: false,
                 compaction_batch_limit: 1_000,
                 compaction_sleep_interval: Duration::from_millis(10),
                 corruption_checks: CorruptionChecks { initial: false, newest: None, compacted: None },

@@ -76,6 +76,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         auto_compaction: auto_compaction(values)?,
         history_retention: history_retention(values)?,
         records_users: audit.is_some(),
+        certificates_name_users: values.bool("client-cert-auth"),
         compaction_batch_limit: bounded(values, "compaction-batch-limit")?,
         compaction_sleep_interval: values.duration("compaction-sleep-interval"),
         corruption_checks: corruption::checks(values, &gates)?,

@@ -27,6 +27,7 @@ pub(super) fn derive(values: &mut Values) -> Result<(), ConfigError> {
             fill(values, &format!("{side}{flag}"), &directory.join(file).to_string_lossy());
         }
     }
+    fill(values, "client-cert-auth", "true");
     if !values.has("peer-cert-allowed-hostname") {
         fill(values, "peer-cert-allowed-cn", MEMBER_NAME);
     }

@@ -273,7 +273,7 @@ pub(super) const SECURITY: &[Flag] = &[
     flag(Text, "cert-file", "", "Server certificate for client connections (PEM), followed by any intermediate certificates"),
     flag(Text, "key-file", "", "Private key of --cert-file"),
     flag(Text, "trusted-ca-file", "", "CA certificates to verify client certificates, which are then required"),
-    flag(Bool, "client-cert-auth", "false", "Require client certificates; needs --trusted-ca-file"),
+    flag(Bool, "client-cert-auth", "false", "Identify users by their certificates; needs --trusted-ca-file"),
     flag(Text, "client-cert-file", "", "Client certificate for connections of this member to itself; checked, but never used"),
     flag(Text, "client-key-file", "", "Private key of --client-cert-file"),
     flag(Text, "client-crl-file", "", "Certificate revocation list for client certificates"),

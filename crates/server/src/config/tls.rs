@@ -96,7 +96,7 @@ impl Side {
         warnings: &mut Vec<String>,
     ) -> Result<Option<TlsConfig>, ConfigError> {
         let trusted_ca = values.path(self.trusted_ca);
-        // A CA alone has the same effect.
+        // A CA alone requires certificates too.
         let is_required = values.bool(self.required);
         let crl = values.path(self.crl);
         let allowed = self.allowed(values)?;

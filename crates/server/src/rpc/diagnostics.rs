@@ -79,7 +79,7 @@ impl Diagnostics {
 
     /// Returns the current facts. `certificate` is the common name of the caller's. Blocks while it reads files.
     pub(crate) fn collect(&self, certificate: Option<Arc<str>>) -> DiagnosticsResponse {
-        let has_source = self.local.has_source();
+        let names_user = self.local.settings.certificates_name_users && !self.local.has_source();
         let milliseconds = |seconds: &Gauge| u64::try_from(seconds.get()).unwrap_or(0).saturating_mul(1_000);
         let syncs = match self.fixed.journal.is_empty() {
             true => &self.local.metrics.disk.wal_fsync_duration,
@@ -90,7 +90,7 @@ impl Diagnostics {
             certificates: certificates(&self.tls),
             now_unix_ms: (self.local.environment.wall_unix_ms)(),
             auth_enabled: self.local.view().auth().is_enabled(),
-            certificate_user: certificate.filter(|_| !has_source).as_deref().unwrap_or_default().to_owned(),
+            certificate_user: certificate.filter(|_| names_user).as_deref().unwrap_or_default().to_owned(),
             compacts_automatically: self.local.settings.auto_compaction != AutoCompaction::Off,
             compacted_unix_ms: milliseconds(&self.local.metrics.mvcc.db_compaction_last),
             snapshot_interval_ms: milliseconds(&self.snapshots.interval),

@@ -1,5 +1,7 @@
 //! Signed tokens, also those of other issuers.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use stentor_proto::EtcdError;
@@ -9,8 +11,8 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use super::{Token, kv, log_in, revoke, start_member};
-use crate::harness::{TestMember, get, put, refused};
+use super::{Token, kv, log_in, revoke, set_up, start_member};
+use crate::harness::{Setup, TestMember, get, put, refused};
 use crate::watch::client::{Watching, key};
 
 /// Output of `openssl ecparam -genkey -name prime256v1`.
@@ -36,18 +38,40 @@ fn foreign(claims: &str, signature: &str) -> Token {
 #[tokio::test(start_paused = true)]
 async fn tokens_of_other_issuers_are_accepted() {
     let server = start_signing("HS256", "a secret").await;
-    for token in [
-        // {"username":"alice","revision":7,"exp":2e9,"aud":"x"}
-        foreign(
-            "eyJ1c2VybmFtZSI6ImFsaWNlIiwicmV2aXNpb24iOjcsImV4cCI6MmU5LCJhdWQiOiJ4In0",
-            "gBbigzacfGxDtICEngELLKn65RPMEAzctwvN_kn3P7Q",
-        ),
-        // {"username":"alice","revision":1e9}
-        foreign("eyJ1c2VybmFtZSI6ImFsaWNlIiwicmV2aXNpb24iOjFlOX0", "WxzswIDs2zc_lXjyVOrpyMsAgxtIbTZ62__5WMXImH8"),
-    ] {
-        kv(&server, &token).put(put("a", "1")).await.unwrap();
-        refused(kv(&server, &token).range(get("x")).await, EtcdError::PermissionDenied);
+    // {"username":"alice","revision":7,"exp":2e9,"aud":"x"}
+    let token = foreign(
+        "eyJ1c2VybmFtZSI6ImFsaWNlIiwicmV2aXNpb24iOjcsImV4cCI6MmU5LCJhdWQiOiJ4In0",
+        "gBbigzacfGxDtICEngELLKn65RPMEAzctwvN_kn3P7Q",
+    );
+    kv(&server, &token).put(put("a", "1")).await.unwrap();
+    refused(kv(&server, &token).range(get("x")).await, EtcdError::PermissionDenied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_with_a_future_revision_is_refused() {
+    let server = start_signing("HS256", "a secret").await;
+    // {"username":"alice","revision":1e9}
+    let token =
+        foreign("eyJ1c2VybmFtZSI6ImFsaWNlIiwicmV2aXNpb24iOjFlOX0", "WxzswIDs2zc_lXjyVOrpyMsAgxtIbTZ62__5WMXImH8");
+    refused(kv(&server, &token).range(get("a")).await, EtcdError::InvalidAuthToken);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tokens_follow_a_corrected_clock_at_once() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "a secret").unwrap();
+    let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl=5m", file.path().display());
+    let offset_ms = Arc::new(AtomicI64::new(20 * 365 * 86_400_000));
+    let server = Setup::new(&["--bcrypt-cost=4", &flag]).with_clock_offset(offset_ms.clone()).start().await;
+    set_up(server.channel()).await;
+    offset_ms.store(0, Ordering::Relaxed);
+    let own = log_in(server.channel(), "alice").await;
+    let from_elsewhere = log_in(start_signing("HS256", "a secret").await.channel(), "alice").await;
+    for token in [&own, &from_elsewhere] {
+        kv(&server, token).range(get("a")).await.unwrap();
     }
+    sleep(Duration::from_secs(301)).await;
+    refused(kv(&server, &own).range(get("a")).await, EtcdError::InvalidAuthToken);
 }
 
 #[tokio::test(start_paused = true)]

@@ -99,6 +99,10 @@ async fn tokens_are_accepted_as_bearer_tokens() {
     }
 }
 
+/// A member in this process doesn't read the files.
+#[cfg(feature = "tls")]
+const CERTIFICATE_FLAGS: [&str; 4] = ["--client-cert-auth", "--trusted-ca-file=a", "--cert-file=c", "--key-file=k"];
+
 /// Listener for clients with a certificate for `alice`.
 #[cfg(feature = "tls")]
 struct Certified(MemoryListener);
@@ -126,24 +130,34 @@ fn certified_channel(server: &crate::harness::TestMember) -> tonic::transport::C
 #[cfg(feature = "tls")]
 #[tokio::test(start_paused = true)]
 async fn the_common_name_of_a_certificate_is_the_user() {
-    let server = start_member(&[]).await;
+    let server = start_member(&CERTIFICATE_FLAGS).await;
     let root = log_in(server.channel(), "root").await;
     let channel = certified_channel(&server);
     let mut kv = KvClient::new(channel.clone());
     kv.put(put("a", "1")).await.unwrap();
     refused(kv.put(put("x", "1")).await, EtcdError::PermissionDenied);
-    // A token takes precedence.
+    // A token takes precedence, even an unreadable one.
+    let mut request = tonic::Request::new(get("a"));
+    request.metadata_mut().insert("token", b"\xff".try_into().unwrap());
+    refused(kv.range(request).await, EtcdError::InvalidAuthToken);
     KvClient::with_interceptor(channel, root).put(put("x", "1")).await.unwrap();
 }
 
 #[cfg(feature = "tls")]
 #[tokio::test(start_paused = true)]
 async fn the_certificate_of_a_proxy_is_not_its_callers() {
-    let server = start_member(&[]).await;
+    let server = start_member(&CERTIFICATE_FLAGS).await;
     let by_proxy = |mut request: tonic::Request<()>| {
         request.metadata_mut().insert("grpcgateway-accept", "*/*".parse().unwrap());
         Ok(request)
     };
     let mut kv = KvClient::with_interceptor(certified_channel(&server), by_proxy);
     refused(kv.put(put("a", "1")).await, EtcdError::UserEmpty);
+}
+
+#[cfg(feature = "tls")]
+#[tokio::test(start_paused = true)]
+async fn a_certificate_names_no_user_without_client_cert_auth() {
+    let server = start_member(&CERTIFICATE_FLAGS[1..]).await;
+    refused(KvClient::new(certified_channel(&server)).put(put("a", "1")).await, EtcdError::UserEmpty);
 }

@@ -1,8 +1,11 @@
-//! Certificates that Go programs accept, including etcd.
+//! Certificates that Go programs accept or refuse, including etcd.
 
 use std::sync::Arc;
 
-use rcgen::{PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512};
+use rcgen::{
+    BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, date_time_ymd,
+};
 use rustls::ClientConfig;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject as _;
@@ -40,6 +43,48 @@ async fn a_directly_trusted_certificate_can_expire() {
     let scene = Scene::new();
     let expired = trusting_itself(&scene, &Identity::self_signed_with_ca_flag(&["a", HERE], 2001), "expired");
     assert_refused_here(expired.connect(&expired).await, "expired");
+}
+
+#[tokio::test]
+async fn a_directly_trusted_certificate_is_limited_to_its_purpose() {
+    let mut params = CertificateParams::new(["a", HERE].map(String::from)).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let scene = Scene::new();
+    let server = trusting_itself(&scene, &Identity::self_signed(&params, &KeyPair::generate().unwrap()), "server");
+    assert_refused_there(server.connect(&server).await, "extended key usage");
+}
+
+#[tokio::test]
+async fn every_issuer_must_be_entitled_to_sign() {
+    let check =
+        async |of_root: fn(&mut CertificateParams), of_intermediate: fn(&mut CertificateParams), why: Option<&str>| {
+            let scene = Scene::new();
+            let root = Authority::adapted(None, of_root);
+            let intermediate = Authority::adapted(Some(&root), of_intermediate);
+            scene.write("ca.crt", format!("{}{}", root.pem, scene.authority.pem));
+            let mut identity = intermediate.sign("tested", &["a", HERE]);
+            identity.certificate += &intermediate.pem;
+            let tested = Member::load(&scene.flags(&identity, "tested", &[])).unwrap();
+            let sound = scene.member("sound", &[]);
+            let Some(why) = why else { return assert_eq!(tested.connect(&tested).await, (Ok(()), Ok(()))) };
+            assert_refused_there(tested.connect(&sound).await, why);
+            assert_refused_here(sound.connect(&tested).await, why);
+        };
+    check(|ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)), |_| {}, None).await;
+    check(|ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)), |_| {}, Some("fewer intermediate")).await;
+    check(|ca| ca.not_after = date_time_ymd(2001, 1, 1), |_| {}, Some("has expired")).await;
+    check(|ca| ca.not_before = date_time_ymd(2200, 1, 1), |_| {}, Some("not valid yet")).await;
+    check(|ca| ca.is_ca = IsCa::NoCa, |_| {}, Some("may not sign")).await;
+    check(|ca| ca.is_ca = IsCa::ExplicitNoCa, |_| {}, Some("may not sign")).await;
+    check(|ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign], |_| {}, Some("may not sign")).await;
+    check(|_| {}, |ca| ca.key_usages = vec![KeyUsagePurpose::CrlSign], Some("may not sign")).await;
+    check(|ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning], |_| {}, Some("key usage")).await;
+    let add_extension = |ca: &mut CertificateParams| {
+        ca.custom_extensions.push(CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]));
+        ca.custom_extensions[0].set_criticality(true);
+    };
+    check(add_extension, |_| {}, Some("critical extension")).await;
 }
 
 #[tokio::test]

@@ -47,13 +47,28 @@ impl Authority {
 
     /// Creates an authority whose keys, and those of its certificates, have this algorithm.
     pub fn with(algorithm: &'static SignatureAlgorithm) -> Authority {
+        Authority::create(algorithm, None, |_| {})
+    }
+
+    /// Creates an authority with unusual parameters, which is an intermediate one if it has a `parent`.
+    pub fn adapted(parent: Option<&Authority>, adapt: fn(&mut CertificateParams)) -> Authority {
+        Authority::create(&PKCS_ECDSA_P256_SHA256, parent, adapt)
+    }
+
+    fn create(
+        algorithm: &'static SignatureAlgorithm,
+        parent: Option<&Authority>,
+        adapt: fn(&mut CertificateParams),
+    ) -> Authority {
         let mut params = CertificateParams::new([]).unwrap();
         // Authorities with the same name would be considered the same authority.
         params.distinguished_name.push(DnType::CommonName, format!("authority {}", number()));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate_for(algorithm).unwrap();
-        let pem = params.self_signed(&key).unwrap().pem();
+        adapt(&mut params);
+        let signed = parent.map_or_else(|| params.self_signed(&key), |parent| params.signed_by(&key, &parent.issuer));
+        let pem = signed.unwrap().pem();
         Authority { pem, issuer: Issuer::new(params, key), algorithm }
     }
 

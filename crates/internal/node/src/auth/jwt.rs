@@ -14,9 +14,6 @@ use stentor_state::auth::UserIdentity;
 
 use super::signatures::Keys;
 
-/// The claim `iss` of the tokens that members issue.
-const ISSUER: &str = "stentor";
-
 /// Number of verified tokens that are remembered, so that not every request verifies a signature.
 const REMEMBERED: usize = 10_000;
 
@@ -77,9 +74,6 @@ pub enum JwtError {
 #[derive(Clone, Debug)]
 pub(crate) struct Claims {
     pub(crate) identity: UserIdentity,
-    /// True if a member has issued the token, so that its revision exists. Other issuers don't know the revision, and
-    /// choose a high one.
-    pub(crate) is_from_member: bool,
     /// Time from which the token is valid, in milliseconds since 1970.
     valid_from_unix_ms: u64,
 }
@@ -113,7 +107,7 @@ impl Jwt {
     pub(crate) fn issue(&self, user: &str, revision: u64, now_unix_ms: u64) -> Result<String, JwtError> {
         // Tokens are valid for at least a second, the unit of their times.
         let exp = now_unix_ms / 1000 + self.ttl.as_secs().max(1);
-        let claims = json!({"username": user, "revision": revision, "exp": exp, "iss": ISSUER});
+        let claims = json!({"username": user, "revision": revision, "exp": exp});
         self.sign(&json!({"alg": self.algorithm, "typ": "JWT"}), &claims)
     }
 
@@ -156,8 +150,7 @@ impl Jwt {
             issued_at: Some(number(claims.get("revision")?)?),
             expires_unix_ms: time_ms("exp")?,
         };
-        let is_from_member = claims.get("iss").and_then(Value::as_str) == Some(ISSUER);
-        Some(Claims { identity, is_from_member, valid_from_unix_ms: time_ms("nbf")?.unwrap_or(0) })
+        Some(Claims { identity, valid_from_unix_ms: time_ms("nbf")?.unwrap_or(0) })
     }
 }
 

@@ -92,7 +92,7 @@ impl Accounts {
             }
             #[cfg(feature = "jwt")]
             Tokens::Jwt(jwt) => {
-                let now_ms = self.local.clock.unix_ms();
+                let now_ms = self.local.clock.system_unix_ms();
                 Ok(jwt.issue(user, auth.revision(), now_ms).map_err(|error| {
                     tracing::warn!(%error, "can't issue a token");
                     EtcdError::InvalidAuthMgmt
@@ -128,11 +128,9 @@ impl Accounts {
                 found => found,
             },
             #[cfg(feature = "jwt")]
-            Tokens::Jwt(jwt) => match jwt.identify(token, self.local.clock.unix_ms()) {
-                Some(claims)
-                    if claims.identity.issued_at > Some(auth.revision())
-                        && (claims.is_from_member || auth.user(&claims.identity.name).is_none()) =>
-                {
+            Tokens::Jwt(jwt) => match jwt.identify(token, self.local.clock.system_unix_ms()) {
+                // A revision that doesn't exist would outlast changes of the password.
+                Some(claims) if claims.identity.issued_at > Some(auth.revision()) => {
                     return Err(TokenError::NotAppliedYet);
                 }
                 found => found.map(|claims| claims.identity),
@@ -140,6 +138,11 @@ impl Accounts {
         };
         let identity = identity.filter(|identity| auth.identify(identity).is_ok());
         identity.map(|identity| Some(Caller::User(identity))).ok_or(TokenError::Invalid)
+    }
+
+    /// Returns the user that the common name of a verified client certificate identifies.
+    pub fn identify_certificate(&self, name: &Arc<str>) -> Option<Caller> {
+        (self.local.settings.certificates_name_users && !name.is_empty()).then(|| Caller::named(name.clone()))
     }
 
     /// Returns the hash of a new password for the log, which must not contain the password itself. If `password` is

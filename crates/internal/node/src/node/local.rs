@@ -78,7 +78,7 @@ impl Local {
     /// Returns `InvalidAuthToken` if it has, unless authentication is disabled by now.
     pub fn ensure_unexpired(&self, caller: &Caller) -> Result<(), EtcdError> {
         let Caller::User(UserIdentity { expires_unix_ms: Some(expiry), .. }) = caller else { return Ok(()) };
-        if (self.environment.wall_unix_ms)() >= *expiry && self.view().auth().is_enabled() {
+        if self.clock.system_unix_ms() >= *expiry && self.view().auth().is_enabled() {
             return Err(EtcdError::InvalidAuthToken);
         }
         Ok(())

@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::authorities::Side;
 use super::describe::readable;
 use super::error::TlsError;
 use super::material::Material;
@@ -64,7 +65,10 @@ fn client_config(config: &TlsConfig, material: &Material) -> Result<ClientConfig
     let algorithms = provider.signature_verification_algorithms;
     let own = material.as_client().certified()?;
     let servers = match (material.trust()?, &config.certificate) {
-        (Some(trust), _) => Servers::Trusted(trust, Some(Box::new(Rules::new(config, material)?))),
+        (Some(trust), _) => {
+            let rules = Rules::new(config, material, trust.clone(), Side::Server)?;
+            Servers::Trusted(trust, Some(Box::new(rules)))
+        }
         (None, OwnCertificate::SelfSigned { .. }) => Servers::Any,
         (None, OwnCertificate::Files(_)) => return Err(TlsError::NoAuthority),
     };

@@ -5,6 +5,7 @@
 
 mod accepting;
 mod addresses;
+mod authorities;
 mod connector;
 mod describe;
 mod error;

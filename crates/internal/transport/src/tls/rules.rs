@@ -4,15 +4,17 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use rustls::client::verify_server_name;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, OtherError};
-use stentor_proto::tls::Requirements;
+use stentor_proto::tls::{Requirements, Trust};
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 
+use super::authorities::{Authorities, Side};
 use super::error::TlsError;
 use super::material::Material;
+use super::protocols::provider;
 use crate::tls_config::{Allowed, TlsConfig};
 
 /// Rules for certificates, in a form that is fast to check.
@@ -21,11 +23,14 @@ pub(super) struct Rules {
     /// Serial numbers of revoked certificates, regardless of the issuer, as in etcd.
     revoked: HashSet<Vec<u8>>,
     allowed: Allowed,
+    authorities: Authorities,
 }
 
 /// Reason for refusing a certificate with a valid signature.
 #[derive(Debug, thiserror::Error)]
-enum Violation {
+pub(super) enum Violation {
+    #[error("its issuer {name:?} {flaw}")]
+    Issuer { name: String, flaw: &'static str },
     #[error("the common name {0:?} is not allowed")]
     CommonName(String),
     #[error("none of its host names is allowed")]
@@ -33,7 +38,7 @@ enum Violation {
 }
 
 impl Rules {
-    pub(super) fn new(config: &TlsConfig, material: &Material) -> Result<Rules, TlsError> {
+    pub(super) fn new(config: &TlsConfig, material: &Material, trust: Trust, side: Side) -> Result<Rules, TlsError> {
         let mut revoked = HashSet::new();
         if let Some(file) = &material.crl {
             for der in file.crls()? {
@@ -50,12 +55,19 @@ impl Rules {
         {
             return Err(TlsError::Settings(format!("{host:?} is neither a host's name nor an address")));
         }
-        Ok(Rules { revoked, allowed: config.allowed.clone() })
+        let algorithms = provider(&config.protocols).signature_verification_algorithms;
+        Ok(Rules { revoked, allowed: config.allowed.clone(), authorities: Authorities { trust, side, algorithms } })
     }
 }
 
 impl Requirements for Rules {
-    fn check(&self, certificate: &CertificateDer<'_>, further: &[CertificateDer<'_>]) -> Result<(), CertificateError> {
+    fn check(
+        &self,
+        certificate: &CertificateDer<'_>,
+        further: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), CertificateError> {
+        self.authorities.check(certificate, further, now)?;
         if !self.revoked.is_empty() {
             for shown in std::iter::once(certificate).chain(further) {
                 if self.revoked.contains(&number(parse(shown)?.raw_serial())) {
@@ -67,7 +79,7 @@ impl Requirements for Rules {
             Allowed::Any => Ok(()),
             Allowed::CommonNames(names) => {
                 let name = common_name(certificate).unwrap_or_default();
-                if names.contains(&name) { Ok(()) } else { Err(other(Violation::CommonName(name))) }
+                if names.contains(&name) { Ok(()) } else { Err(Violation::CommonName(name).into()) }
             }
             Allowed::Hosts(hosts) => {
                 let parsed = ParsedCertificate::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
@@ -75,7 +87,7 @@ impl Requirements for Rules {
                 if hosts.any(|host| verify_server_name(&parsed, &host).is_ok()) {
                     Ok(())
                 } else {
-                    Err(other(Violation::Host))
+                    Err(Violation::Host.into())
                 }
             }
         }
@@ -101,8 +113,10 @@ pub(super) fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certi
     X509Certificate::from_der(certificate).map(|(_, parsed)| parsed).map_err(|_| CertificateError::BadEncoding)
 }
 
-fn other(broken: Violation) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(broken)))
+impl From<Violation> for CertificateError {
+    fn from(broken: Violation) -> CertificateError {
+        CertificateError::Other(OtherError(Arc::new(broken)))
+    }
 }
 
 /// Returns a serial number without leading zeros.

@@ -9,6 +9,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use stentor_proto::tls::{Requirements as _, Trust};
 
+use super::authorities::Side;
 use super::error::TlsError;
 use super::material::Material;
 use super::protocols::provider;
@@ -30,7 +31,8 @@ impl ClientVerifier {
             WebPkiClientVerifier::builder_with_provider(trust.roots.clone().into(), provider(&config.protocols))
                 .build()
                 .map_err(TlsError::settings)?;
-        Ok(Some(ClientVerifier { chains, trust, rules: Rules::new(config, material)? }))
+        let rules = Rules::new(config, material, trust.clone(), Side::Client)?;
+        Ok(Some(ClientVerifier { chains, trust, rules }))
     }
 }
 
@@ -48,7 +50,7 @@ impl ClientCertVerifier for ClientVerifier {
         if let Err(refusal) = self.chains.verify_client_cert(certificate, further, now) {
             self.trust.overrule(refusal, certificate)?;
         }
-        self.rules.check(certificate, further)?;
+        self.rules.check(certificate, further, now)?;
         Ok(ClientCertVerified::assertion())
     }
 

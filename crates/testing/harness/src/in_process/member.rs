@@ -27,7 +27,8 @@ use crate::requests::{prefixed, put, revision};
 
 /// Options for starting a member.
 pub struct Setup {
-    pub(super) config: Config,
+    /// The settings, from the flags.
+    pub config: Config,
     disks: Disks,
     workers: Workers,
     seed: u64,

@@ -160,6 +160,8 @@ fn config(
             .map_err(|e| settings(explained(&e).context("invalid client certificate or key")))?,
         None => builder.with_no_client_auth(),
     };
+    // A resumed session would skip the verification of a certificate that may have expired since.
+    config.resumption = rustls::client::Resumption::disabled();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }
