@@ -3,17 +3,18 @@
 //! `{"level":"info","ts":"2026-01-02T15:04:05.999999Z","caller":"server/main.rs:12","msg":"...",...}`
 //!
 //! Lines that are repeated too often are suppressed and counted, and long texts are truncated, regardless of their
-//! cause. Log files can be rotated and reopened.
+//! cause. Log files can be rotated and reopened. Logging never waits for an output.
 
 mod backups;
 mod file;
 mod limit;
+mod output;
 mod record;
 #[cfg(test)]
 mod tests;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::io::{self, Write as _};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,13 +25,18 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::config::{LogConfig, LogFormat, LogOutput};
+use crate::config::{LogConfig, LogFormat};
 pub(crate) use file::LogFile;
 use limit::Limiter;
+pub(crate) use output::DROPPED_LINES;
+use output::Output;
 use record::Record;
 
 /// Interval at which to call [`Logger::report_suppressed`].
 pub const REPORT_SUPPRESSED_EVERY: Duration = limit::WINDOW;
+
+/// Maximum time by which a stuck output delays the end of the process. Docker kills it 10 s after SIGTERM.
+const FLUSH_TIME: Duration = Duration::from_secs(2);
 
 /// Prefix of this project's crates. Other crates are logged from level `WARN` on.
 const OWN: &str = "stentor";
@@ -64,6 +70,7 @@ fn install_panic_hook(logger: Logger) {
             record = record.with("backtrace", backtrace.to_string().into());
         }
         logger.write(&record);
+        logger.flush();
         std::process::abort();
     }));
 }
@@ -80,13 +87,6 @@ struct Inner {
     limiter: Mutex<Limiter>,
 }
 
-#[derive(Debug)]
-enum Output {
-    Stderr,
-    Stdout,
-    File(Box<Mutex<LogFile>>),
-}
-
 impl Logger {
     fn open(config: &LogConfig) -> io::Result<Logger> {
         let outputs =
@@ -98,11 +98,17 @@ impl Logger {
     /// Reopens all log files, after another program has moved them. If one can't be opened, logs the error and keeps
     /// using the previous file.
     pub fn reopen(&self) {
-        let files =
-            self.0.outputs.iter().filter_map(|output| if let Output::File(file) = output { Some(file) } else { None });
-        let failed: Vec<_> = files.filter_map(|file| file.lock().reopen().err()).collect();
+        self.0.outputs.iter().for_each(Output::reopen);
         tracing::info!("reopened log files");
-        failed.iter().for_each(|error| tracing::warn!(%error, "can't reopen a log file"));
+    }
+
+    /// Blocks until the queued lines are written, unless an output is stuck. Call it before the process ends.
+    pub fn flush(&self) {
+        self.flush_until(Instant::now() + FLUSH_TIME);
+    }
+
+    fn flush_until(&self, deadline: Instant) {
+        self.0.outputs.iter().for_each(|output| output.flush(deadline));
     }
 
     /// Logs how many repeated lines were suppressed, if the current counting period is over. New log lines also trigger
@@ -113,34 +119,8 @@ impl Logger {
     }
 
     fn write(&self, record: &Record) {
-        let line = match self.0.format {
-            LogFormat::Json => record.json(),
-            LogFormat::Console => record.console(),
-        };
-        for output in &self.0.outputs {
-            output.write(line.as_bytes());
-        }
-    }
-}
-
-impl Output {
-    fn open(output: &LogOutput, config: &LogConfig) -> io::Result<Output> {
-        Ok(match output {
-            LogOutput::Stderr => Output::Stderr,
-            LogOutput::Stdout => Output::Stdout,
-            LogOutput::File(path) => Output::File(Box::new(Mutex::new(LogFile::open(path, config.rotation, 0o666)?))),
-        })
-    }
-
-    /// Writes a line. Errors are ignored: the server must not stop if its disk is full or the reader of its output has
-    /// gone.
-    fn write(&self, line: &[u8]) {
-        let _ = match self {
-            Output::Stderr => io::stderr().write_all(line),
-            // Standard output is flushed at the end of each line.
-            Output::Stdout => io::stdout().write_all(line),
-            Output::File(file) => file.lock().write(line),
-        };
+        let line: Arc<str> = record.format(self.0.format).into();
+        self.0.outputs.iter().for_each(|output| output.push(line.clone()));
     }
 }
 

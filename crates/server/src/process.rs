@@ -47,6 +47,12 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    let status = run_with_log(config, warnings, &log);
+    log.flush();
+    status
+}
+
+fn run_with_log(config: &Config, warnings: &[String], log: &Logger) -> ExitCode {
     // Only now, since the log holds no data, and other users may collect it.
     private::set_umask();
     for warning in warnings {
@@ -62,7 +68,7 @@ pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
     );
     descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Io);
-    let Err(error) = runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(serve(config, &log))) else {
+    let Err(error) = runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(serve(config, log))) else {
         info!("stopped");
         return ExitCode::SUCCESS;
     };

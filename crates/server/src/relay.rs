@@ -99,7 +99,7 @@ pub(crate) fn source(relay: &RelayConfig) -> Result<Source, stentor_client::Erro
             let user = user.clone();
             let file = file.clone();
             async move {
-                let password = std::fs::read_to_string(&file)?;
+                let password = tokio::task::spawn_blocking(|| std::fs::read_to_string(file)).await??;
                 Ok(Secret::password(user, password.trim_end_matches(['\r', '\n'])))
             }
         });

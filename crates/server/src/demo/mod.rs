@@ -35,12 +35,15 @@ const KEPT_HOURS: u64 = 2;
 /// Runs the demo until SIGTERM or SIGINT. Without an address, it takes the usual port, or else a free one.
 pub fn run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
     // Warnings about the slow watcher would push the instructions off the screen.
-    logging::init(&LogConfig { level: LevelFilter::ERROR, format: LogFormat::Console, ..LogConfig::default() })?;
+    let log =
+        logging::init(&LogConfig { level: LevelFilter::ERROR, format: LogFormat::Console, ..LogConfig::default() })?;
     let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, USUAL_PORT));
     let is_displaced = listen.is_none() && TcpListener::bind(usual).is_err();
     let address = listen.unwrap_or(if is_displaced { (Ipv4Addr::LOCALHOST, 0).into() } else { usual });
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(3).enable_all().build()?;
-    runtime.block_on(serve(config(address)?, is_displaced))
+    let ended = runtime.block_on(serve(config(address)?, is_displaced));
+    log.flush();
+    ended
 }
 
 fn config(address: SocketAddr) -> Result<Config, BoxError> {

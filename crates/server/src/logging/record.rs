@@ -7,6 +7,8 @@ use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
+use crate::config::LogFormat;
+
 /// Names of fields that every line has. A field of an event with the same name gets a suffix.
 const RESERVED: [&str; 4] = ["level", "ts", "caller", "msg"];
 
@@ -55,6 +57,13 @@ impl Record {
         self.fields.push((name, value));
     }
 
+    pub(super) fn format(&self, format: LogFormat) -> String {
+        match format {
+            LogFormat::Json => self.json(),
+            LogFormat::Console => self.console(),
+        }
+    }
+
     /// Formats the line as JSON, including the line break.
     pub(super) fn json(&self) -> String {
         // The JSON is written manually to keep the fields in a readable order.
@@ -73,7 +82,7 @@ impl Record {
     }
 
     /// Formats the line as text for humans, including the line break.
-    pub(super) fn console(&self) -> String {
+    fn console(&self) -> String {
         let msg = self.msg.replace(char::is_control, " ");
         let mut out = format!("{}\t{}\t{}\t{msg}", self.ts, self.level, self.caller);
         if !self.fields.is_empty() {

@@ -1,6 +1,9 @@
 //! Tests of the format of log lines.
 
+use std::io::BufRead as _;
+
 use super::*;
+use crate::config::LogOutput;
 
 fn config(path: impl Into<std::path::PathBuf>) -> LogConfig {
     let outputs = vec![LogOutput::File(path.into())];
@@ -10,8 +13,9 @@ fn config(path: impl Into<std::path::PathBuf>) -> LogConfig {
 fn lines(format: LogFormat, level: LevelFilter, log: impl FnOnce()) -> Vec<String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let config = LogConfig { level, format, ..config(file.path()) };
-    let subscriber = tracing_subscriber::registry().with(Logger::open(&config).unwrap());
-    tracing::subscriber::with_default(subscriber, log);
+    let logger = Logger::open(&config).unwrap();
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(logger.clone()), log);
+    logger.flush_until(Instant::now() + Duration::from_secs(3600));
     std::fs::read_to_string(file.path()).unwrap().lines().map(str::to_owned).collect()
 }
 
@@ -72,8 +76,30 @@ fn log_files_that_cannot_be_opened_are_named() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 fn logging_survives_a_full_disk() {
-    let subscriber = tracing_subscriber::registry().with(Logger::open(&config("/dev/full")).unwrap());
-    tracing::subscriber::with_default(subscriber, || tracing::info!("lost"));
+    let logger = Logger::open(&config("/dev/full")).unwrap();
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(logger.clone()), || tracing::info!("lost"));
+    logger.flush_until(Instant::now() + Duration::from_secs(3600));
+}
+
+#[test]
+fn a_blocked_output_keeps_the_newest_lines_and_counts_the_others() {
+    const LINES: usize = 3 * output::QUEUE_BYTES / 1000;
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("pipe");
+    assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+    let pipe = std::fs::File::options().read(true).write(true).open(&path).unwrap();
+    let logger = Logger::open(&LogConfig { level: LevelFilter::DEBUG, ..config(path) }).unwrap();
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(logger), || {
+        (0..LINES).for_each(|n| tracing::debug!(n, "{:1000}", ""));
+    });
+    let mut lines = io::BufReader::new(pipe).lines();
+    let mut next = 0;
+    while next < LINES as u64 {
+        let line: serde_json::Value = serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap();
+        next += line["count"].as_u64().unwrap_or(1);
+        assert!(line["n"] == next - 1 || (line["level"] == "warn" && next < LINES as u64), "{line}");
+    }
+    assert!(DROPPED_LINES.get() > 0);
 }
 
 #[test]

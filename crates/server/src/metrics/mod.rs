@@ -26,7 +26,7 @@ pub(crate) use text::CONTENT_TYPE;
 pub use watch::WatchMetrics;
 
 use crate::config::MetricsLevel;
-use crate::version;
+use crate::{logging, version};
 
 /// The metrics of the server. Clones share them. Access a metric by dereferencing: `metrics.node.mvcc.put.inc()`.
 #[derive(Clone, Debug)]
@@ -72,6 +72,11 @@ impl Metrics {
         let mut registry = Registry::default();
         versions(&mut registry);
         registry.register_collector(Box::new(process::ProcessCollector));
+        registry.register(
+            "stentor_log_dropped_lines",
+            "Number of log lines dropped because an output was blocked",
+            logging::DROPPED_LINES.clone(),
+        );
         let methods: Vec<_> = METHODS.iter().map(|method| (method.service, method.name, method.kind)).collect();
         let measures_streams = level == MetricsLevel::Extensive;
         Metrics(Arc::new(Handles {

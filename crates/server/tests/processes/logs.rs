@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use stentor_harness::process::{READY, Server, Signal, free_port};
 
-use super::{http_get, stop, unstarted};
-use crate::harness::TIMEOUT;
+use super::{http_get, kv, stop, unstarted};
+use crate::harness::{TIMEOUT, put};
 
 /// Waits until a file contains a text.
 fn wait_for(server: &mut Server, log: &Path, text: &str) {
@@ -51,6 +51,20 @@ async fn log_files_are_reopened_on_sighup() {
     assert!(fs::read_to_string(&log).unwrap().contains("stopped"));
     assert!(fs::read_to_string(&audit).unwrap().contains("closed"));
     assert!(!fs::read_to_string(&moved_audit).unwrap().contains("closed"));
+}
+
+#[tokio::test]
+async fn a_full_pipe_holds_up_neither_writes_nor_other_outputs_nor_the_exit() {
+    let mut server = unstarted(&[]);
+    let path = server.path("pipe");
+    assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+    let mut pipe = fs::File::options().read(true).write(true).open(&path).unwrap();
+    rustix::fs::fcntl_setfl(&pipe, rustix::fs::OFlags::NONBLOCK).unwrap();
+    while pipe.write(b"\n").is_ok() {}
+    server.flags.push(format!("--log-outputs={},stderr", path.display()));
+    server.restart().unwrap();
+    kv(&server).await.put(put("k", "v")).await.unwrap();
+    assert_eq!(stop(&mut server).await.last().unwrap()["msg"], "stopped");
 }
 
 #[test]

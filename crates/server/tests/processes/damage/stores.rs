@@ -135,7 +135,7 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
     }
     written.put(leader, 0).await;
     written.is_served_by(leader).await;
-    assert!(leader.logged("Input/output error") > 0);
+    leader.wait_for_log("Input/output error").unwrap();
 }
 
 #[tokio::test]
