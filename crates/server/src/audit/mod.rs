@@ -59,7 +59,7 @@ impl AuditLog {
     /// Returns an error if the file can't be opened or the thread can't be started.
     pub fn open(config: &AuditConfig, metrics: &AuditMetrics) -> io::Result<AuditLog> {
         let file = LogFile::open(&config.path, config.rotation, 0o600)?;
-        let queue = Queue::new(config.is_required, metrics.dropped.clone());
+        let queue = Queue::new(config.is_required, config.stuck_time, metrics.dropped.clone());
         let recorder = Arc::new(Recorder { queue, selection: Selection::new(config) });
         let writer = Writer::open(recorder.clone(), file, metrics.clone());
         let thread = thread::Builder::new().name("audit-log".to_owned()).spawn(move || writer.run())?;
@@ -129,7 +129,7 @@ impl Recorder {
     async fn admit(&self, entry: &mut Entry) -> Result<(), Status> {
         let has_room = self.queue.reserve(entry).await;
         if self.queue.is_required
-            && (!has_room || self.queue.disk().is_failing())
+            && (!has_room || self.queue.is_failing())
             && let Some(details) = self.selection.details(entry)
         {
             let Method { audit, name, .. } = entry.method;

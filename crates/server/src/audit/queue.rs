@@ -27,14 +27,13 @@ const COLLECT_TIME: Duration = Duration::from_millis(10);
 /// Interval at which the file is tried again after an error, and at which waiting calls check the disk.
 pub(super) const RETRY_TIME: Duration = Duration::from_secs(1);
 
-/// Time without progress after which calls no longer wait for the disk.
-const STUCK_TIME: Duration = Duration::from_secs(10);
-
 /// Entries for one thread, which takes all of them at once. Its two locks are never held together.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     /// True if no entry may be dropped.
     pub(super) is_required: bool,
+    /// Time without progress after which calls no longer wait for the disk.
+    stuck_time: Duration,
     pub(super) summary: Mutex<Summary>,
     /// Number of dropped entries.
     dropped: Counter,
@@ -81,10 +80,6 @@ impl Disk {
     pub(super) fn is_busy_for(self, time: Duration) -> bool {
         self.busy_since.is_some_and(|since| since.elapsed() >= time)
     }
-
-    pub(super) fn is_failing(self) -> bool {
-        self.has_failed || self.is_busy_for(STUCK_TIME)
-    }
 }
 
 impl Backlog {
@@ -103,15 +98,15 @@ impl Backlog {
     }
 
     /// Returns whether it is useless to wait for room.
-    fn is_stuck(&self) -> bool {
-        self.is_closed || self.disk.is_busy_for(STUCK_TIME)
+    fn is_stuck(&self, time: Duration) -> bool {
+        self.is_closed || self.disk.is_busy_for(time)
     }
 }
 
 impl Queue {
     /// Creates an empty queue. `dropped` counts the entries that are lost.
-    pub(super) fn new(is_required: bool, dropped: Counter) -> Queue {
-        Queue { is_required, dropped, ..Queue::default() }
+    pub(super) fn new(is_required: bool, stuck_time: Duration, dropped: Counter) -> Queue {
+        Queue { is_required, stuck_time, dropped, ..Queue::default() }
     }
 
     /// Waits for room, and reserves it until the entry is [pushed](Queue::push) and written. Returns false if there is
@@ -126,7 +121,7 @@ impl Queue {
                 if has_room && !entry.is_open_ended() {
                     state.hold(entry);
                 }
-                if has_room || state.is_stuck() {
+                if has_room || state.is_stuck(self.stuck_time) {
                     return has_room;
                 }
             }
@@ -146,7 +141,7 @@ impl Queue {
             drop(state);
             return self.summary.lock().count(&entry);
         }
-        if state.is_closed || (!has_room && !self.is_required && state.is_stuck()) {
+        if state.is_closed || (!has_room && !self.is_required && state.is_stuck(self.stuck_time)) {
             state.waiting.dropped.get_or_insert_default().add(entry.time);
             self.dropped.inc();
         } else {
@@ -171,6 +166,11 @@ impl Queue {
 
     pub(super) fn disk(&self) -> Disk {
         self.state.lock().disk
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        let disk = self.disk();
+        disk.has_failed || disk.is_busy_for(self.stuck_time)
     }
 
     pub(super) fn set_disk(&self, disk: Disk) {
@@ -240,9 +240,9 @@ mod tests {
     #[tokio::test]
     async fn entries_are_dropped_only_if_the_disk_is_stuck() {
         for is_required in [false, true] {
-            let queue = Queue::new(is_required, Counter::default());
+            let queue = Queue::new(is_required, Duration::ZERO, Counter::default());
             while put(&queue, 1, 1, 1 << 20).is_some() {}
-            queue.set_disk(Disk { busy_since: Instant::now().checked_sub(STUCK_TIME), has_failed: false });
+            queue.set_disk(Disk { busy_since: Some(Instant::now()), has_failed: false });
             assert_eq!((put(&queue, 1, 1, 1 << 20), put(&queue, 1, 2, 1)), (Some(false), Some(true)));
             assert_eq!(queue.take().0.dropped.map(|dropped| dropped.calls), (!is_required).then_some(1));
         }

@@ -1,9 +1,14 @@
 //! Settings of the audit log: the `--audit-log` flags.
 
+use std::time::Duration;
+
 use super::error::{ConfigError, usage};
 use super::values::{Values, list};
 use super::{AuditConfig, log_rotation};
 use crate::audit::unescape;
+
+/// Long enough that a disk which is merely slow loses no records.
+const STUCK_TIME: Duration = Duration::from_secs(10);
 
 /// Returns the settings of the audit log, if there is one.
 ///
@@ -29,6 +34,7 @@ pub(super) fn audit(values: &Values) -> Result<Option<AuditConfig>, ConfigError>
         path,
         reads: values.bool("audit-log-reads"),
         is_required: values.bool("audit-log-required"),
+        stuck_time: STUCK_TIME,
         prefixes: prefixes.collect::<Result<_, _>>()?,
         rotation: log_rotation::read_audit(values)?,
     }))

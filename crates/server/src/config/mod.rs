@@ -235,6 +235,8 @@ pub struct AuditConfig {
     pub reads: bool,
     /// Refuses writes while the file can't be written.
     pub is_required: bool,
+    /// Time without progress after which calls no longer wait for the disk.
+    pub stuck_time: Duration,
     /// Records only operations on keys with one of these prefixes, and calls that don't access keys. Empty for all
     /// keys.
     pub prefixes: Vec<Vec<u8>>,

@@ -4,7 +4,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -33,7 +32,7 @@ use tonic::Code;
 
 use super::permissions::{next, watch};
 use super::{Token, auth, kv, log_in, revoke, start_member};
-use crate::harness::{TestMember, get, prefixed, put, refused};
+use crate::harness::{Setup, TestMember, get, prefixed, put, refused};
 
 /// Directory with an audit log.
 struct Log(TempDir);
@@ -325,26 +324,39 @@ fn count_lines(pipe: File, text: String) -> JoinHandle<usize> {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_outruns_the_log_waits_alone() {
-    const PUTS: usize = 55;
     let log = Log::new();
-    let pipe = log.stall();
-    let server = TestMember::start(&[&log.flag()]).await;
+    let mut pipe = BufReader::new(log.stall());
+    let mut setup = Setup::new(&[&log.flag()]);
+    // The log's thread runs in real time.
+    setup.config.audit.as_mut().unwrap().stuck_time = Duration::MAX;
+    let server = setup.start().await;
     // This line is longer than the pipe.
     let success = ops((0..100).map(|key| Op::RequestPut(put(&format!("{key:01000}"), ""))).collect());
     server.kv().txn(TxnRequest { success, ..Default::default() }).await.unwrap();
-    let mut kv = server.kv();
-    let padded = put("padded", vec![0; 1_400_000]);
-    let mut putting = pin!(async move {
-        for _ in 0..PUTS {
-            kv.put(padded.clone()).await.unwrap();
+    // Once that line has begun to arrive, the thread takes no more entries.
+    pipe.skip_until(b'\n').unwrap();
+    pipe.fill_buf().unwrap();
+    let kv = server.kv();
+    let mut served = 0;
+    let waiting = loop {
+        let mut kv = kv.clone();
+        let mut putting = Box::pin(async move { kv.put(put("padded", vec![0; 1_400_000])).await.unwrap() });
+        if timeout(Duration::from_secs(1), &mut putting).await.is_err() {
+            break putting;
         }
-    });
-    assert!(timeout(Duration::from_secs(5), &mut putting).await.is_err(), "all puts were served");
+        served += 1;
+        assert!(served < 55, "all puts were served");
+    };
     server.put("other", vec![0; 100_000]).await;
-    let reading = count_lines(pipe, "padded".to_owned());
-    putting.await;
+    // Reading on this thread keeps the paused clock from running ahead of the log.
+    let mut padded_before = |end: &str| {
+        let lines = (&mut pipe).lines().map(Result::unwrap).take_while(|line| !line.contains(end));
+        lines.filter(|line| line.contains("padded")).count()
+    };
+    assert_eq!(padded_before("other"), served);
+    waiting.await;
     server.stop().await;
-    assert_eq!(reading.join().unwrap(), PUTS);
+    assert_eq!(padded_before("closed"), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -454,7 +466,14 @@ fn a_file_that_cannot_be_opened_is_named() {
     use stentor_server::metrics::AuditMetrics;
 
     let path = Path::new("/no/such/folder/audit.log").to_owned();
-    let config = AuditConfig { path, reads: false, is_required: false, prefixes: Vec::new(), rotation: None };
+    let config = AuditConfig {
+        path,
+        reads: false,
+        is_required: false,
+        stuck_time: Duration::MAX,
+        prefixes: Vec::new(),
+        rotation: None,
+    };
     let error = AuditLog::open(&config, &AuditMetrics::default()).unwrap_err();
     assert!(error.to_string().contains("/no/such/folder/audit.log"), "{error}");
 }
