@@ -82,9 +82,8 @@ for name in "${names[@]}"; do
     if [[ $name == stentor-client ]]; then
         # It watches for ever.
         "$CARGO_TARGET_DIR/debug/readme-$name" >"$tmp/$name.log" 2>&1 &
-        poll 30 grep -q '^1 tasks' "$tmp/$name.log"
-        stentorctl --endpoints 10.0.0.1:2379 put /task/10.0.0.1/later changed >/dev/null
-        poll 30 grep -q changed "$tmp/$name.log"
+        stentorctl --endpoints 10.0.0.1:2379 put /task/17/1 water >/dev/null
+        poll 30 grep -q '^start /task/17/1' "$tmp/$name.log"
     else
         timeout 60 "$CARGO_TARGET_DIR/debug/readme-$name" >"$tmp/$name.log" 2>&1 || fail "the example of $name"
     fi
