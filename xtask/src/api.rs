@@ -20,7 +20,7 @@ const PACKAGE: &str = "stentor-client";
 const LIST: &str = "crates/client/api.txt";
 
 /// Every feature with public items, except `raw`, which may change at any time.
-const FEATURES: &str = "--features=admin,backup,discovery,history,json,tls,rustls-0_23,dangerous";
+const FEATURES: &str = "--features=admin,backup,controller,discovery,history,json,tls,rustls-0_23,dangerous";
 
 /// Defines the types that the client re-exports. The client's JSON has only their names.
 const TYPES_PACKAGE: &str = "stentor-proto";

@@ -14,7 +14,7 @@ const PACKAGES: [&str; 3] = ["stentor-client", "stentor-cli", "stentor-testkit"]
 /// Enables every client feature except aws-lc, which `stentor-cli` adds.
 const FEATURES: &str = "--features=stentor-client/raw,stentor-client/tls-ring,stentor-client/tls-native-roots,\
                         stentor-client/tls-webpki-roots,stentor-client/rustls-0_23,stentor-client/dangerous,\
-                        stentor-client/json";
+                        stentor-client/json,stentor-client/controller";
 
 pub(crate) fn run(args: Args) -> Result<()> {
     args.finish()?;

@@ -2,7 +2,7 @@
 //! and repaired if somebody changes them. Only the leader can write routes.
 //!
 //! ```text
-//! cargo run -p stentor-client --features json --example controller -- 127.0.0.1:2379
+//! cargo run -p stentor-client --features controller,json --example controller -- 127.0.0.1:2379
 //! etcdctl put /sites/blog '{"host":"10.0.0.1","port":8080}'
 //! etcdctl del /routes/blog
 //! etcdctl get /routes/blog

@@ -2,7 +2,7 @@
 //! change in the middle.
 //!
 //! ```text
-//! cargo run -p stentor-client --example leader -- 127.0.0.1:2379 this-host
+//! cargo run -p stentor-client --features coordination --example leader -- 127.0.0.1:2379 this-host
 //! etcdctl get --prefix /invoices/
 //! ```
 

@@ -1,8 +1,8 @@
 //! Service registration and discovery: registers an instance, and shows all instances whenever they change.
 //!
 //! ```text
-//! cargo run -p stentor-client --example service -- 127.0.0.1:2379 one 10.0.0.1:80
-//! cargo run -p stentor-client --example service -- 127.0.0.1:2379 two 10.0.0.2:80
+//! cargo run -p stentor-client --features coordination --example service -- 127.0.0.1:2379 one 10.0.0.1:80
+//! cargo run -p stentor-client --features coordination --example service -- 127.0.0.1:2379 two 10.0.0.2:80
 //! ```
 //!
 //! To connect gRPC clients to the instances, use the feature `discovery`.

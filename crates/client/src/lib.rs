@@ -32,21 +32,21 @@
 //! | read one key, a range of keys, or their number | [`get`](Client::get), [`list`](Client::list), [`count`](Client::count) |
 //! | write or delete | [`put`](Client::put), [`put_all`](Client::put_all), [`delete`](Client::delete), [`delete_range`](Client::delete_range) |
 //! | write only if a key has not changed since I read it | [`create`](Client::create), [`replace`](Client::replace), [`delete_unchanged`](Client::delete_unchanged) |
-//! | change several keys atomically | [`txn`](Client::txn); [`stm`](Client::stm) if the new values depend on the old ones |
+//! | change several keys atomically | [`txn`](Client::txn); `stm`, with the feature `stm`, if the new values depend on the old ones |
 //! | get only changes, with filters or previous values, and handle compaction myself | [`watch`](Client::watch) |
 //! | see what keys were ten minutes ago, what has changed since, or put them back | `history`, with the feature `history` |
 //! | keep a copy of a range in memory | [`reflect`](Client::reflect) |
 //! | always have the latest value of one key | [`latest`](Client::latest) |
-//! | read and write values of my own types, for example as JSON | a [`typed::Collection`] |
-//! | run a function for each key whenever it changes | a [`controller`] |
+//! | read and write values of my own types, for example as JSON | `json` or `collection`, with the feature `json` or `typed` |
+//! | run a function for each key whenever it changes | `Collection::controller`, with the feature `controller` |
 //! | let keys disappear when my program dies | [`lease`](Client::lease) |
-//! | register my program so that others find it | [`register`](Client::register) |
-//! | let one program at a time do something | [`lock`](Client::lock), [`election`](Client::election) and [`lead`](request::Campaign::lead) |
+//! | register my program so that others find it | `register`, with the feature `coordination` |
+//! | let one program at a time do something | `lock`, `election` and `lead`, with the feature `coordination` |
 //! | release locks and leases before my program exits | [`close`](Client::close) |
 //! | use only the keys below a prefix | [`namespaced`](Client::namespaced) |
 //! | set timeouts, credentials, TLS or a proxy | [`Client::builder`] |
 //! | know what an error means for me | [`Error::kind`], [`Error::is_retryable`], [`Error::may_have_applied`] |
-//! | write only while I am the leader | [`Collection::fenced`](typed::Collection::fenced), [`Ownership::txn`] |
+//! | write only while I am the leader | `Collection::fenced`, `Ownership::txn` |
 //! | manage members, backups, alarms, users and roles | the methods listed in `admin`, with the feature `admin` |
 //! | monitor the client | [`monitoring`] |
 //! | migrate from the crate etcd-client | [the guide](from_etcd_client) |
@@ -61,8 +61,8 @@
 //! | follow | [`Follow`], [`Update`], [`Gap`], [`Position`] |
 //! | watch | [`Watch`], [`WatchItem`], [`Batch`], [`WatchEvent`], [`EventKind`], [`Prev`], [`WatchEvents`], [`WatchControl`], [`Interruption`] |
 //! | keep a copy | [`Reflector`], [`Snapshot`], [`Subscription`], [`Entry`], [`DecodeError`], [`ReflectorStatus`] |
-//! | hold leases | [`Lease`], [`LeaseState`], [`LeaseLoss`], [`LeaseChanges`], [`Granted`], [`LeaseInfo`] |
-//! | coordinate programs | [`LockGuard`], [`Election`], [`Leadership`], [`Ownership`], [`OwnershipLoss`], [`Observation`], [`Registration`] |
+//! | hold leases | [`Lease`], [`LeaseState`], [`LeaseLoss`], [`Granted`], [`LeaseInfo`] |
+//! | coordinate programs | `LockGuard`, `Election`, `Leadership`, `Ownership`, `OwnershipLoss`, `Observation`, `Registration` |
 //! | handle errors | [`Error`], [`ErrorKind`], [`Result`] |
 //!
 //! # Questions
@@ -92,7 +92,12 @@
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `admin` | administration of members, alarms, users and roles |
+//! | `coordination` | locks, elections and registrations |
+//! | `stm` | optimistic transactions |
+//! | `typed` | `stm`, and collections of your own types |
+//! | `json` | `typed`, with values in JSON |
+//! | `controller` | `coordination` and `typed`, and controllers |
+//! | `admin` | administration of members, alarms, users and roles, and compaction |
 //! | `history` | reads by time, and restores of keys; only for Stentor |
 //! | `backup` | `admin`, and `Member::snapshot`, which reads a backup of the store and verifies its checksum |
 //! | `tls-ring` | TLS by rustls (`Tls`), with ring as the default cryptography provider |
@@ -102,7 +107,6 @@
 //! | `tls-webpki-roots` | trust in Mozilla's certificate authorities, compiled into the program |
 //! | `rustls-0_23` | a method that takes a provider of rustls 0.23 |
 //! | `dangerous` | connections to unverified servers, for tests |
-//! | `json` | collections of values in JSON |
 //! | `discovery` | channels of tonic that balance over the registered instances of a service |
 //! | `raw` | the messages of the protocol, for tools |
 //!
@@ -112,9 +116,9 @@
 //! Failing endpoints are reported at level `WARN`, and recovered failures at `DEBUG`. Spans have the level `DEBUG` and
 //! contain no values; the span of a watch contains its range. They cost one comparison if that level is disabled.
 //!
-//! An invalid value, a failed run of a [`controller`] and a lost leadership are reported at `WARN`, so a program should install
-//! a subscriber, for example that of the crate `tracing-subscriber`. [`Campaign::lead`](request::Campaign::lead) and
-//! controllers that run [`while_leading`](controller::Controller::while_leading) emit these events:
+//! An invalid value, a failed run of a controller and a lost leadership are reported at `WARN`, so a program should install
+//! a subscriber, for example that of the crate `tracing-subscriber`. `Campaign::lead` and
+//! controllers that run `while_leading` emit these events:
 //!
 //! | event | level | fields |
 //! |---|---|---|
@@ -183,7 +187,9 @@ mod awaitable;
 mod client;
 #[cfg(feature = "admin")]
 mod cluster;
+#[cfg(feature = "controller")]
 pub mod controller;
+#[cfg(feature = "coordination")]
 mod coordination;
 #[cfg(feature = "discovery")]
 pub mod discovery;
@@ -206,11 +212,14 @@ mod reason;
 mod reflector;
 mod transport;
 pub mod txn;
+#[cfg(feature = "typed")]
 pub mod typed;
 mod watch;
+#[cfg(feature = "controller")]
 mod writes;
 
 pub use client::{Client, ClientBuilder};
+#[cfg(feature = "coordination")]
 pub use coordination::{Election, Leadership, LockGuard, Observation, Ownership, OwnershipLoss, Registration};
 pub use endpoint::Endpoint;
 pub use entry::{DecodeError, Entry};
@@ -218,7 +227,7 @@ pub use error::{Error, ErrorKind, Result};
 pub use follow::{Follow, Gap, Position, Update};
 pub use keyspace::{IntoBytes, KeyRange, KeyValue, LeaseId, Revision};
 pub use kv::{Deleted, Listing, Pages, Swap, Written};
-pub use lease::{Granted, Lease, LeaseChanges, LeaseInfo, LeaseLoss, LeaseState};
+pub use lease::{Granted, Lease, LeaseInfo, LeaseLoss, LeaseState};
 pub use reflector::{Reflector, ReflectorStatus, Snapshot, Subscription};
 #[cfg(feature = "tls")]
 pub use transport::Tls;
@@ -243,20 +252,23 @@ pub use watch::{Batch, EventKind, Interruption, Prev, Watch, WatchControl, Watch
 /// ```
 pub mod request {
     #[cfg(feature = "admin")]
-    pub use crate::cluster::{MemberAdd, MemberList, Top};
+    pub use crate::cluster::{Compact, MemberAdd, MemberList, Top};
+    #[cfg(feature = "coordination")]
     pub use crate::coordination::{Campaign, Lock, Observe, Register};
     pub use crate::kv::{
-        Compact, ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, Put, PutAll, PutPrev, ReadPoint,
+        ConditionalDelete, ConditionalPut, Count, Delete, Get, ListBuilder, Put, PutAll, PutPrev, ReadPoint,
     };
     pub use crate::lease::{LeaseBuilder, LeaseGrant, TimeToLive};
     pub use crate::reflector::{Latest, ReflectBuilder};
+    #[cfg(feature = "stm")]
     pub use crate::txn::stm::Stm;
     pub use crate::watch::WatchBuilder;
 }
 
 /// Optimistic transactions, also known as software transactional memory; see [`Client::stm`](crate::Client::stm).
+#[cfg(feature = "stm")]
 pub mod stm {
-    pub use crate::txn::stm::{Committed, Isolation, Transaction};
+    pub use crate::txn::stm::{Committed, Transaction};
 }
 
 /// Administration of the cluster, and of its users and roles.

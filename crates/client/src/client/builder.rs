@@ -63,20 +63,12 @@ impl Client {
     ///
     /// # Cancel safety
     /// Dropping the future closes its connections.
-    pub async fn connect<I, S>(endpoints: I) -> Result<Client>
-    where
-        I: IntoIterator<Item = S>,
-        S: AsRef<str>,
-    {
+    pub async fn connect(endpoints: impl IntoIterator<Item: AsRef<str>>) -> Result<Client> {
         Client::builder(endpoints).connect().await
     }
 
     /// Returns a builder for a client of these endpoints, each `host:port` or `http://host:port`.
-    pub fn builder<I, S>(endpoints: I) -> ClientBuilder
-    where
-        I: IntoIterator<Item = S>,
-        S: AsRef<str>,
-    {
+    pub fn builder(endpoints: impl IntoIterator<Item: AsRef<str>>) -> ClientBuilder {
         ClientBuilder {
             endpoints: endpoints.into_iter().map(|endpoint| endpoint.as_ref().to_owned()).collect(),
             name: String::new(),

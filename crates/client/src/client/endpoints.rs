@@ -14,17 +14,13 @@ impl Client {
     /// # Errors
     /// Returns the errors of [`ClientBuilder::build`](crate::ClientBuilder::build) for endpoints. The endpoints are
     /// then unchanged.
-    pub fn set_endpoints<I, S>(&self, endpoints: I) -> Result<()>
-    where
-        I: IntoIterator<Item = S>,
-        S: AsRef<str>,
-    {
-        let read = |text: S| {
-            let endpoint = Endpoint::parse(text.as_ref())?;
+    pub fn set_endpoints(&self, endpoints: impl IntoIterator<Item: AsRef<str>>) -> Result<()> {
+        let read = |text: &str| {
+            let endpoint = Endpoint::parse(text)?;
             self.core.pool.admit(&endpoint)?;
             Ok(endpoint)
         };
-        let endpoints = endpoints.into_iter().map(read).collect::<Result<Vec<_>>>()?;
+        let endpoints = endpoints.into_iter().map(|text| read(text.as_ref())).collect::<Result<Vec<_>>>()?;
         if endpoints.is_empty() {
             return Err(Error::with(ErrorKind::InvalidEndpoint, "specify at least one, as HOST:PORT"));
         }

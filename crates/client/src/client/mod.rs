@@ -194,13 +194,6 @@ impl Client {
     pub(crate) async fn change(&self, request: impl Unary) -> Result<()> {
         self.core.write(request).await.map(drop)
     }
-
-    /// Returns a client whose transactions write only while a key of the store has this creation revision.
-    pub(crate) fn fenced(&self, key: Bytes, created: Revision) -> Client {
-        let mut client = self.clone();
-        client.fences.push((key, created));
-        client
-    }
 }
 
 debug_fields!(Client { core, namespace });

@@ -6,7 +6,6 @@ use stentor_proto::debug_fields;
 use crate::coordination::loss::key_lost;
 use crate::coordination::queue_key::QueueKey;
 use crate::txn::{Txn, key};
-use crate::typed::Collection;
 use crate::{KeyRange, Lease, LeaseState, OwnershipLoss, Revision};
 
 /// Exclusive ownership of a name: what [`LockGuard`](crate::LockGuard) and [`Leadership`](crate::Leadership) have in
@@ -90,7 +89,8 @@ impl Ownership {
     }
 }
 
-impl<T: Send + Sync + 'static> Collection<T> {
+#[cfg(feature = "typed")]
+impl<T: Send + Sync + 'static> crate::typed::Collection<T> {
     /// Returns a collection of the same keys that writes only while a lock or leadership is held. The server checks that
     /// in the same transaction, so even a request that was delayed can't overwrite what the next owner has written.
     ///
@@ -108,9 +108,11 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # }
     /// ```
     #[must_use]
-    pub fn fenced(&self, ownership: &Ownership) -> Collection<T> {
+    pub fn fenced(&self, ownership: &Ownership) -> Self {
         let key = ownership.key.client.namespace.absolute(ownership.key());
-        self.with_client(self.client.fenced(key, ownership.created))
+        let mut fenced = self.clone();
+        fenced.client.fences.push((key, ownership.created));
+        fenced
     }
 }
 

@@ -2,6 +2,7 @@
 //! queue. The layout is that of etcd's own clients, so all of them can share a queue.
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use stentor_proto::bug;
 use tokio::sync::oneshot;
 use tokio::time::Duration;

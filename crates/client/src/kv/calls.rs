@@ -1,11 +1,11 @@
 use stentor_proto::debug_fields;
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest};
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 
 use crate::awaitable::awaitable;
 use crate::keyspace::revision;
 use crate::transport::{Answered, Purpose, Retry};
 use crate::txn::{PutOp, delete_range, put};
-use crate::{Client, Deleted, Error, ErrorKind, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision};
+use crate::{Client, Deleted, Error, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision};
 
 /// Request for one key; see [`Client::get`]. Await it to send it.
 ///
@@ -77,22 +77,6 @@ pub struct Delete {
     prev_kv: bool,
 }
 
-/// Compaction request; see [`Client::compact`]. Await it to send it.
-///
-/// # Errors
-/// Returns [`Compacted`](crate::ErrorKind::Compacted) if a later revision was compacted before,
-/// [`FutureRevision`](crate::ErrorKind::FutureRevision), and the errors of a read. The call is retried if no answer
-/// arrives.
-///
-/// # Cancel safety
-/// If the future is dropped, the compaction may or may not have been applied.
-#[derive(Clone)]
-#[must_use = "a compaction is sent when it is awaited"]
-pub struct Compact {
-    client: Client,
-    request: CompactionRequest,
-}
-
 impl Client {
     /// Reads one key.
     ///
@@ -131,13 +115,6 @@ impl Client {
     /// Deletes all keys of a range atomically.
     pub fn delete_range(&self, range: KeyRange) -> Delete {
         Delete { client: self.clone(), range, prev_kv: false }
-    }
-
-    /// Removes the history before a revision to free its space. Reads and watches below that revision then fail with
-    /// [`Compacted`](crate::ErrorKind::Compacted).
-    pub fn compact(&self, revision: Revision) -> Compact {
-        let request = CompactionRequest { revision: revision.get(), physical: false };
-        Compact { client: self.clone(), request }
     }
 }
 
@@ -209,10 +186,12 @@ impl PutPrev {
     async fn send(self) -> Result<Written> {
         let Put { client, op } = self.0;
         let request = client.namespace.put(op)?;
+        #[cfg(feature = "controller")]
         let key = request.key.clone();
         let answer = client.core.write(request).await?.answer;
         let revision = revision(answer.header.unwrap_or_default().revision);
         client.core.newest_revision.observe(revision);
+        #[cfg(feature = "controller")]
         client.record_write(revision, [key]);
         Ok(Written { revision, prev: answer.prev_kv.map(|pair| client.namespace.pair(pair)) })
     }
@@ -232,6 +211,7 @@ impl Delete {
             let answer = client.core.write(DeleteRangeRequest { key, range_end, prev_kv }).await?.answer;
             let deleted = client.namespace.deleted(answer);
             client.core.newest_revision.observe(deleted.revision);
+            #[cfg(feature = "controller")]
             if deleted.count > 0 {
                 client.record_write(deleted.revision, []);
             }
@@ -246,33 +226,11 @@ impl Delete {
     }
 }
 
-impl Compact {
-    /// Waits until the space is free, without a time limit. The call timeout applies only until a server has received
-    /// the request.
-    pub fn physical(mut self) -> Self {
-        self.request.physical = true;
-        self
-    }
-
-    async fn send(self) -> Result<()> {
-        let core = &self.client.core;
-        let timeouts = core.timeouts();
-        let timeouts = if self.request.physical { timeouts.unlimited_answer() } else { timeouts };
-        match core.call_within(timeouts, Purpose::Call, Retry::Always, self.request).await {
-            // Compacted by an earlier attempt, or by another client in the meantime.
-            Err(error) if error.attempts() > 1 && error.kind() == ErrorKind::Compacted => Ok(()),
-            other => other.map(|_| ()),
-        }
-    }
-}
-
 awaitable!(Get::send -> Option<KeyValue>);
 awaitable!(Put::send -> Revision);
 awaitable!(PutPrev::send -> Written);
 awaitable!(Delete::send -> Deleted);
-awaitable!(Compact::send -> ());
 
 debug_fields!(Get { key: request.key });
 debug_fields!(Put { op });
-debug_fields!(Compact { request });
 debug_fields!(Delete { range });

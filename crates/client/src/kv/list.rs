@@ -1,6 +1,6 @@
 use stentor_proto::debug_fields;
 use stentor_proto::etcdserverpb::RangeRequest;
-use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use stentor_proto::etcdserverpb::range_request::SortOrder;
 
 use crate::awaitable::awaitable;
 use crate::kv::pages::ListOptions;
@@ -109,12 +109,6 @@ impl ListBuilder {
         self
     }
 
-    /// Returns only pairs that were last modified after this revision. The server reads the whole range for each page.
-    pub fn modified_after(mut self, revision: Revision) -> Self {
-        self.options.request.min_mod_revision = revision.next().get();
-        self
-    }
-
     /// Reads the list in pages, so that it doesn't have to fit into memory. If compaction overtakes the list, it ends
     /// with [`Compacted`](crate::ErrorKind::Compacted).
     pub fn pages(self) -> Pages {
@@ -123,17 +117,6 @@ impl ListBuilder {
 
     pub(crate) fn pages_at(self, point: ReadPoint) -> Pages {
         Pages::new(self.options, point)
-    }
-
-    /// Returns the pair with the first key of the range, or `None` if the range is empty.
-    ///
-    /// # Errors
-    /// Returns the errors of the list.
-    ///
-    /// # Cancel safety
-    /// The same as for the list.
-    pub async fn first(self) -> Result<Option<KeyValue>> {
-        Ok(self.limit(1).await?.into_pairs().pop())
     }
 
     /// Returns the pair with the last key of the range regardless of the [`limit`](Self::limit), or `None` if the range
@@ -147,25 +130,14 @@ impl ListBuilder {
     /// # Cancel safety
     /// The same as for the list.
     pub async fn last(self) -> Result<Option<KeyValue>> {
-        let lasts = self.limit(1).descending(SortTarget::Key).await?;
-        Ok(lasts.into_iter().next_back())
-    }
-
-    /// Reads each interval of the range in descending order, up to the limit. A segment consists of two.
-    async fn descending(&self, by: SortTarget) -> Result<Vec<KeyValue>> {
-        let ListOptions { client, limit, request, .. } = &self.options;
-        let options = RangeRequest {
-            limit: i64::try_from(*limit).unwrap_or(0),
-            sort_order: SortOrder::Descend as i32,
-            sort_target: by as i32,
-            ..request.clone()
-        };
+        let ListOptions { client, request, .. } = &self.options;
+        let options = RangeRequest { limit: 1, sort_order: SortOrder::Descend as i32, ..request.clone() };
         ReadPoint::with_retries(self.at, async |mut point| {
-            let mut pairs = Vec::new();
+            let mut last = None;
             for part in self.options.parts() {
-                pairs.extend(client.namespace.pairs(point.range(client, &part, options.clone()).await?.kvs));
+                last = point.range(client, &part, options.clone()).await?.kvs.pop().or(last);
             }
-            Ok(pairs)
+            Ok(last.map(|pair| client.namespace.pair(pair)))
         })
         .await
     }

@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `calls` | get, put, delete and compact |
+//! | `calls` | get, put and delete |
 //! | `conditional` | writes that depend on the state of their key |
 //! | `put_all` | puts many pairs in few transactions |
 //! | `count` | counts keys |
@@ -17,7 +17,7 @@ mod pages;
 mod put_all;
 mod read_point;
 
-pub use calls::{Compact, Delete, Get, Put, PutPrev, Written};
+pub use calls::{Delete, Get, Put, PutPrev, Written};
 pub use conditional::{ConditionalDelete, ConditionalPut, Swap};
 pub use count::Count;
 pub use list::ListBuilder;

@@ -1,15 +1,11 @@
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{fmt, future};
 
-use futures_core::{FusedStream, Stream};
+use futures_core::FusedStream;
 use futures_util::StreamExt;
-use stentor_proto::debug_fields;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_stream::wrappers::WatchStream;
 
 use crate::awaitable::awaitable;
 use crate::client::Claims;
@@ -50,14 +46,6 @@ struct Inner {
 pub struct LeaseBuilder {
     client: Client,
     grant: LeaseGrant,
-}
-
-/// Stream of the states of a [`Lease`]; see [`Lease::changes`].
-#[must_use = "streams do nothing unless polled"]
-pub struct LeaseChanges {
-    validity: watch::Receiver<Validity>,
-    updates: WatchStream<Validity>,
-    last: Option<LeaseState>,
 }
 
 impl Client {
@@ -118,8 +106,7 @@ impl Lease {
 
     /// Returns the current state.
     pub fn state(&self) -> LeaseState {
-        let validity = &self.0.keeper.validity;
-        state(*validity.borrow(), validity.has_changed().is_err())
+        state(&self.0.keeper.validity)
     }
 
     /// Returns how long the lease is certain to live; zero if that is unknown.
@@ -134,6 +121,7 @@ impl Lease {
     ///
     /// ```no_run
     /// # async fn example(lease: stentor_client::Lease) {
+    /// use futures_util::StreamExt;
     /// use stentor_client::LeaseState;
     ///
     /// let mut changes = lease.changes();
@@ -147,9 +135,23 @@ impl Lease {
     /// }
     /// # }
     /// ```
-    pub fn changes(&self) -> LeaseChanges {
-        let validity = self.0.keeper.validity.clone();
-        LeaseChanges { updates: WatchStream::new(validity.clone()), validity, last: None }
+    pub fn changes(&self) -> impl FusedStream<Item = LeaseState> + Send + Sync + Unpin + use<> {
+        let mut validity = self.0.keeper.validity.clone();
+        let mut last = None;
+        Box::pin(async_stream::stream! {
+            loop {
+                validity.mark_unchanged();
+                let state = state(&validity);
+                if last.replace(state) != Some(state) {
+                    yield state;
+                }
+                if let LeaseState::Lost(_) = state {
+                    break;
+                }
+                // If the keeper has ended, the next state says so.
+                validity.changed().await.ok();
+            }
+        })
     }
 
     /// Waits until the lease is lost and returns the reason. An unreachable server can't report a loss: code that must
@@ -206,45 +208,13 @@ impl Lease {
 /// State of a lease whose keeper is gone.
 const CLOSED: LeaseState = LeaseState::Lost(LeaseLoss::Closed);
 
-/// Derives the current state. `closed` is true if no keeper runs any more.
-fn state(validity: Validity, closed: bool) -> LeaseState {
-    match validity.state(Instant::now()) {
+/// Derives the current state. The channel is closed if no keeper runs any more.
+fn state(validity: &watch::Receiver<Validity>) -> LeaseState {
+    let closed = validity.has_changed().is_err();
+    match validity.borrow().state(Instant::now()) {
         LeaseState::Lost(loss) => LeaseState::Lost(loss),
         _ if closed => CLOSED,
         other => other,
-    }
-}
-
-impl LeaseChanges {
-    /// Returns the next state, or `None` after the last.
-    ///
-    /// # Cancel safety
-    /// This method is cancel safe.
-    pub async fn next(&mut self) -> Option<LeaseState> {
-        StreamExt::next(self).await
-    }
-}
-
-impl Stream for LeaseChanges {
-    type Item = LeaseState;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<LeaseState>> {
-        while !self.is_terminated() {
-            let state = match ready!(Pin::new(&mut self.updates).poll_next(cx)) {
-                Some(validity) => state(validity, self.validity.has_changed().is_err()),
-                None => CLOSED,
-            };
-            if self.last.replace(state) != Some(state) {
-                return Poll::Ready(Some(state));
-            }
-        }
-        Poll::Ready(None)
-    }
-}
-
-impl FusedStream for LeaseChanges {
-    fn is_terminated(&self) -> bool {
-        matches!(self.last, Some(LeaseState::Lost(_)))
     }
 }
 
@@ -261,5 +231,3 @@ impl fmt::Debug for Lease {
         f.debug_struct("Lease").field("id", &self.id()).field("state", &self.state()).finish_non_exhaustive()
     }
 }
-
-debug_fields!(LeaseChanges { last });

@@ -13,5 +13,5 @@ mod keeper;
 mod renewal;
 
 pub use calls::{Granted, LeaseGrant, LeaseInfo, TimeToLive};
-pub use handle::{Lease, LeaseBuilder, LeaseChanges};
+pub use handle::{Lease, LeaseBuilder};
 pub use renewal::{LeaseLoss, LeaseState};

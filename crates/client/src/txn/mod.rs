@@ -38,6 +38,7 @@
 // | `stm/` | optimistic transactions |
 
 mod fence;
+#[cfg(feature = "stm")]
 pub(crate) mod stm;
 
 use stentor_proto::debug_fields;
@@ -49,7 +50,7 @@ pub use stentor_proto::kv::{
 
 use crate::awaitable::awaitable;
 use crate::transport::{Answered, Connection, Purpose, Retry};
-use crate::{Client, Endpoint, Error, ErrorKind, Result, writes};
+use crate::{Client, Endpoint, Error, ErrorKind, Result};
 
 /// Transaction; see [`Client::txn`]. Await it to send it.
 ///
@@ -157,7 +158,8 @@ impl Txn {
         if is_fenced {
             request = fence::wrap(request, &self.client.fences)?;
         }
-        let keys = writes::put_keys(&request);
+        #[cfg(feature = "controller")]
+        let keys = crate::writes::put_keys(&request);
         let answered = self.client.core.call(Purpose::Call, retry, request).await?;
         let Answered { answer, connection: Connection { endpoint, .. }, maybe_applied_before, .. } = answered;
         if is_fenced && !answer.succeeded {
@@ -170,7 +172,8 @@ impl Txn {
             return Err(if retry == Retry::Always { error } else { error.ambiguous() });
         };
         self.client.core.newest_revision.observe(outcome.revision);
-        if writes::has_written(&outcome) {
+        #[cfg(feature = "controller")]
+        if crate::writes::has_written(&outcome) {
             self.client.record_write(outcome.revision, keys);
         }
         Ok(TxnAnswer { outcome, maybe_applied_before, endpoint })

@@ -340,9 +340,9 @@ impl<T: Send + Sync + 'static> Collection<T> {
         let mut entries = Vec::with_capacity(list.pairs().len());
         let mut invalid = Vec::new();
         for pair in list {
-            match self.codec.decode(pair.value()) {
-                Ok(value) => entries.push(Arc::new(Entry { pair, value })),
-                Err(reason) => invalid.push(DecodeError::new(pair, reason)),
+            match Entry::decode(pair, |pair| self.codec.decode(pair.value())) {
+                Ok(entry) => entries.push(Arc::new(entry)),
+                Err(error) => invalid.push(error),
             }
         }
         Ok(Snapshot::new(entries, invalid, revision, Entry::pair))
@@ -386,10 +386,6 @@ impl<T: Send + Sync + 'static> Collection<T> {
         self.client.latest(key).decode(move |pair| codec.decode(pair.value()))
     }
 
-    pub(crate) fn with_client(&self, client: Client) -> Collection<T> {
-        Collection { client, ..self.clone() }
-    }
-
     fn encode(&self, value: &T) -> Result<Bytes> {
         self.codec.encode(value).map_err(not_encodable)
     }
@@ -407,10 +403,7 @@ impl<T: Send + Sync + 'static> Collection<T> {
     }
 
     fn decode(&self, pair: KeyValue) -> Result<Entry<T>> {
-        match self.codec.decode(pair.value()) {
-            Ok(value) => Ok(Entry { pair, value }),
-            Err(reason) => Err(DecodeError::new(pair, reason).into()),
-        }
+        Ok(Entry::decode(pair, |pair| self.codec.decode(pair.value()))?)
     }
 }
 

@@ -57,7 +57,6 @@ fn public_types_are_send_and_sync() {
         Granted,
         Lease,
         LeaseBuilder,
-        LeaseChanges,
         LeaseGrant,
         LeaseInfo,
         LeaseLoss,
@@ -98,7 +97,6 @@ fn public_types_are_send_and_sync() {
         ClientStatus,
         Revision,
         Committed<String>,
-        Isolation,
         Stm<'static, String>,
         Transaction,
         ConditionalDelete,
@@ -181,7 +179,6 @@ fn futures_are_moved(
     moved(client.txn());
     moved(client.stm(|t| async move { t.get("a").await }));
     moved(client.list(KeyRange::key("a")));
-    moved(client.list(KeyRange::key("a")).first());
     moved(client.list(KeyRange::key("a")).last());
     moved(client.count(KeyRange::key("a")));
     moved(Box::leak(Box::new(client.list(KeyRange::key("a")).pages())).next());
@@ -197,7 +194,7 @@ fn futures_are_moved(
     moved(lease.lost());
     moved(lease.doubted());
     moved(lease.revoke());
-    moved(Box::leak(Box::new(lease.changes())).next());
+    moved(futures_util::StreamExt::count(lease.changes()));
     moved(client.lock("a"));
     moved(client.lock("a").try_lock());
     moved(client.election("a").campaign("me"));

@@ -52,14 +52,12 @@ async fn first_and_last_return_the_ends_of_a_list() {
     assert_eq!(first(4).await, ["/t", "/t/1", "/t/2", "/t/3"]);
     assert_eq!(first(9).await.len(), 4);
 
-    assert_eq!(name(client.list(segment.clone()).first().await.unwrap().as_ref()), Some("/t"));
     assert_eq!(name(client.list(segment.clone()).last().await.unwrap().as_ref()), Some("/t/3"));
     client.delete_range(KeyRange::prefix("/t/")).await.unwrap();
     assert_eq!(name(client.list(segment.clone()).last().await.unwrap().as_ref()), Some("/t"));
     let before = client.namespaced("/").list(KeyRange::segment("t")).at(written).keys_only().last().await.unwrap();
     assert_eq!(before.map(|pair| (pair.key().clone(), pair.value().len())), Some(("t/3".into(), 0)));
     assert_eq!(client.list(KeyRange::key("/none")).last().await.unwrap(), None);
-    assert_eq!(client.list(KeyRange::key("/none")).first().await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -167,19 +165,6 @@ async fn lists_can_begin_after_a_key() {
     }
     assert!(client.list(KeyRange::key("/t")).after_key("/t").await.unwrap().pairs().is_empty());
     assert_eq!(client.list(KeyRange::key("/t")).after_key("/a").await.unwrap().pairs().len(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn lists_can_be_filtered_by_revision() {
-    let server = TestServer::start().await;
-    let client = server.client();
-    let mut revisions = Vec::new();
-    for key in ["/t/3", "/t/2", "/t/1", "/t", "/t/2", "/t/4"] {
-        revisions.push(client.put(key, "").await.unwrap());
-    }
-    let list = || client.list(KeyRange::segment("/t")).page_entries(1);
-    assert_eq!(keys(&list().modified_after(revisions[2]).await.unwrap()), ["/t", "/t/2", "/t/4"]);
-    assert!(list().modified_after(revisions[5]).await.unwrap().pairs().is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use stentor_client::{Client, ErrorKind, KeyRange, Lease, LeaseId, LeaseLoss, LeaseState};
 use tokio::time::Instant;
 

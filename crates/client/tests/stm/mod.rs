@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use stentor_client::monitoring::{Counter, Metrics};
-use stentor_client::stm::{Isolation, Transaction};
+use stentor_client::stm::Transaction;
 use stentor_client::{Client, Error, ErrorKind, KeyRange, Result, Revision};
 
 use crate::harness::{TestServer, failed};
@@ -28,7 +28,7 @@ fn some(value: &str) -> Option<String> {
 }
 
 /// Transfers 1 between two accounts, and increments a counter. Returns the number of attempts.
-async fn move_one(client: &Client, isolation: Isolation, from: &'static str, to: &'static str) -> u32 {
+async fn move_one(client: &Client, from: &'static str, to: &'static str) -> u32 {
     let run = client.stm(|t| async move {
         let (has, gets, count) = (number(&t, from).await?, number(&t, to).await?, number(&t, "n").await?);
         t.put(from, (has - 1).to_string());
@@ -36,44 +36,36 @@ async fn move_one(client: &Client, isolation: Isolation, from: &'static str, to:
         t.put("n", (count + 1).to_string());
         Ok(())
     });
-    run.isolation(isolation).attempts(1000).await.unwrap().attempts
+    run.attempts(1000).await.unwrap().attempts
 }
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_counters_and_transfers_are_consistent() {
     let server = TestServer::start().await;
-    for isolation in [Isolation::SerializableSnapshot, Isolation::Serializable, Isolation::RepeatableReads] {
-        let client = server.client();
-        client.delete_range(KeyRange::all()).await.unwrap();
-        client.put_all([("a", "100"), ("b", "100"), ("c", "100")]).await.unwrap();
-        let mut running = tokio::task::JoinSet::new();
-        for (from, to) in [("a", "b"), ("b", "c"), ("c", "a"), ("b", "a"), ("a", "c")] {
-            let client = server.other_network().client();
-            running.spawn(async move {
-                let mut attempts = 0;
-                for _ in 0..20 {
-                    attempts += move_one(&client, isolation, from, to).await;
-                }
-                attempts
-            });
-        }
-        let attempts: u32 = running.join_all().await.into_iter().sum();
-        assert!(attempts > 100, "no transactions have conflicted: {attempts}");
-        assert_eq!(stored(&server, "n").await, some("100"), "{isolation:?}");
-        let all = client
-            .stm(async |t: Transaction| Ok(number(&t, "a").await? + number(&t, "b").await? + number(&t, "c").await?));
-        assert_eq!(all.await.unwrap().value, 300, "{isolation:?}");
+    let client = server.client();
+    client.put_all([("a", "100"), ("b", "100"), ("c", "100")]).await.unwrap();
+    let mut running = tokio::task::JoinSet::new();
+    for (from, to) in [("a", "b"), ("b", "c"), ("c", "a"), ("b", "a"), ("a", "c")] {
+        let client = server.other_network().client();
+        running.spawn(async move {
+            let mut attempts = 0;
+            for _ in 0..20 {
+                attempts += move_one(&client, from, to).await;
+            }
+            attempts
+        });
     }
+    let attempts: u32 = running.join_all().await.into_iter().sum();
+    assert!(attempts > 100, "no transactions have conflicted: {attempts}");
+    assert_eq!(stored(&server, "n").await, some("100"));
+    let all = client
+        .stm(async |t: Transaction| Ok(number(&t, "a").await? + number(&t, "b").await? + number(&t, "c").await?));
+    assert_eq!(all.await.unwrap().value, 300);
 }
 
 /// Runs a transaction while other clients write between the reads of its first attempt. Returns the value of "b" that
 /// each attempt saw after reading "a", and the number of attempts.
-async fn disturbed(
-    server: &TestServer,
-    isolation: Isolation,
-    others: &[&'static str],
-    writes: &'static str,
-) -> (Vec<u64>, u32) {
+async fn disturbed(server: &TestServer, others: &[&'static str], writes: &'static str) -> (Vec<u64>, u32) {
     let client = server.client();
     client.put_all([("a", "1"), ("b", "1"), ("w", "1")]).await.unwrap();
     let runs = AtomicU32::new(0);
@@ -91,33 +83,20 @@ async fn disturbed(
         t.put(writes, "3");
         Ok(())
     });
-    let committed = committed.isolation(isolation).await.unwrap();
+    let committed = committed.await.unwrap();
     assert_eq!((committed.attempts, stored(server, writes).await), (runs.load(Ordering::Relaxed), some("3")));
     let seen = seen.lock().unwrap().clone();
     (seen, committed.attempts)
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_isolation_level_prevents_the_documented_conflicts() {
-    use Isolation as I;
+async fn a_run_reads_at_one_revision_and_is_repeated_after_a_conflict() {
     let server = TestServer::start().await;
-    let server = &server;
-    // The data changes during the run. The read isolation determines whether the run sees it; the commit always detects
-    // it.
-    assert_eq!(disturbed(server, I::SerializableSnapshot, &["a", "b"], "x").await, (vec![1, 2], 2));
-    assert_eq!(disturbed(server, I::Serializable, &["a", "b"], "x").await, (vec![1, 2], 2));
-    assert_eq!(disturbed(server, I::RepeatableReads, &["a", "b"], "x").await, (vec![2, 2], 2));
-    assert_eq!(disturbed(server, I::ReadCommitted, &["a", "b"], "x").await, (vec![2], 1));
-    // "b" changes after "a" was read, and before "b" is read. This isolation level doesn't read at one revision, so
-    // there is no conflict.
-    assert_eq!(disturbed(server, I::RepeatableReads, &["b"], "x").await, (vec![2], 1));
-    assert_eq!(disturbed(server, I::Serializable, &["b"], "x").await, (vec![1, 2], 2));
-    // Overwrites a key that was not read.
-    assert_eq!(disturbed(server, I::SerializableSnapshot, &["w"], "w").await, (vec![1, 1], 2));
-    assert_eq!(disturbed(server, I::Serializable, &["w"], "w").await, (vec![1], 1));
-    // Overwrites a key that was read.
-    assert_eq!(disturbed(server, I::RepeatableReads, &["a"], "a").await, (vec![1, 1], 2));
-    assert_eq!(disturbed(server, I::ReadCommitted, &["a"], "a").await, (vec![1], 1));
+    assert_eq!(disturbed(&server, &["a", "b"], "x").await, (vec![1, 2], 2));
+    assert_eq!(disturbed(&server, &["b"], "x").await, (vec![1, 2], 2));
+    // Overwrites a key that was not read, and one that was.
+    assert_eq!(disturbed(&server, &["w"], "w").await, (vec![1, 1], 2));
+    assert_eq!(disturbed(&server, &["a"], "a").await, (vec![1, 1], 2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -212,8 +191,6 @@ async fn unnecessary_calls_are_avoided() {
     assert_eq!((read.value, read.revision, made()), (3, at, 2), "reads at one revision need no commit");
     let read = client.stm(sum).prefetch(["a", "b"]).await.unwrap();
     assert_eq!((read.value, read.revision, made()), (3, at, 1));
-    let read = client.stm(sum).isolation(Isolation::RepeatableReads).await.unwrap();
-    assert_eq!((read.value, made()), (3, 3), "each key may be read at a different revision");
 
     // Values known from the conflict are not read again.
     let runs = AtomicU32::new(0);

@@ -1,7 +1,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use stentor_client::stm::{Committed, Isolation, Transaction};
+use stentor_client::stm::{Committed, Transaction};
 use stentor_client::{Client, ErrorKind, Result};
 use tokio::task::JoinHandle;
 
@@ -21,12 +21,7 @@ enum Loses {
 }
 
 /// Adds one to a key.
-fn add_one(
-    server: &TestServer,
-    client: Client,
-    isolation: Isolation,
-    wire_loses: Loses,
-) -> JoinHandle<Result<Committed<u64>>> {
+fn add_one(server: &TestServer, client: Client, wire_loses: Loses) -> JoinHandle<Result<Committed<u64>>> {
     let network = server.network.clone();
     tokio::spawn(async move {
         let runs = AtomicU32::new(0);
@@ -42,7 +37,7 @@ fn add_one(
             t.put("n", (count + 1).to_string());
             Ok(count + 1)
         });
-        run.isolation(isolation).await
+        run.await
     })
 }
 
@@ -59,7 +54,7 @@ async fn a_commit_with_a_lost_answer_is_not_applied_twice() {
     let client = patient(&server);
     client.put("n", "5").await.unwrap();
     let before = server.revision();
-    let added = add_one(&server, client, Isolation::default(), Loses::Answers);
+    let added = add_one(&server, client, Loses::Answers);
     until(|| server.revision() > before).await;
     mend(&server);
     // The client can't exclude that another client has written the same value.
@@ -72,7 +67,7 @@ async fn a_lost_commit_is_retried() {
     let server = TestServer::start().await;
     let client = patient(&server);
     client.put("n", "5").await.unwrap();
-    let added = add_one(&server, client, Isolation::default(), Loses::Requests);
+    let added = add_one(&server, client, Loses::Requests);
     tokio::time::sleep(Duration::from_secs(3)).await;
     mend(&server);
     let added = added.await.unwrap().unwrap();
@@ -84,7 +79,7 @@ async fn a_commit_that_was_certainly_not_applied_is_retried() {
     let server = TestServer::start().await;
     let client = patient(&server);
     client.put("n", "5").await.unwrap();
-    let added = add_one(&server, client, Isolation::Serializable, Loses::Requests);
+    let added = add_one(&server, client, Loses::Requests);
     tokio::time::sleep(Duration::from_secs(3)).await;
     // The only later write was made by another client.
     server.other_network().client().put("n", "70").await.unwrap();
@@ -95,16 +90,14 @@ async fn a_commit_that_was_certainly_not_applied_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn a_commit_that_creates_is_not_repeated_when_its_key_is_deleted() {
-    for isolation in [Isolation::SerializableSnapshot, Isolation::Serializable, Isolation::RepeatableReads] {
-        let server = TestServer::start().await;
-        let before = server.revision();
-        let added = add_one(&server, patient(&server), isolation, Loses::Answers);
-        until(|| server.revision() > before).await;
-        server.delete("n").await;
-        mend(&server);
-        failed(added.await.unwrap(), ErrorKind::Ambiguous);
-        assert_eq!((server.revision(), stored(&server, "n").await), (before + 2, None), "{isolation:?}");
-    }
+    let server = TestServer::start().await;
+    let before = server.revision();
+    let added = add_one(&server, patient(&server), Loses::Answers);
+    until(|| server.revision() > before).await;
+    server.delete("n").await;
+    mend(&server);
+    failed(added.await.unwrap(), ErrorKind::Ambiguous);
+    assert_eq!((server.revision(), stored(&server, "n").await), (before + 2, None));
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +106,12 @@ async fn unconditional_commits_are_sent_once() {
     let client = patient(&server);
     client.put("n", "5").await.unwrap();
     let before = server.revision();
-    let added = add_one(&server, client, Isolation::ReadCommitted, Loses::Answers);
+    server.network.drop_responses(true);
+    let blind = client.stm(async |t: Transaction| {
+        t.put("n", "6");
+        Ok(())
+    });
+    let added = tokio::spawn(blind.into_future());
     until(|| server.revision() > before).await;
     mend(&server);
     failed(added.await.unwrap(), ErrorKind::Ambiguous);

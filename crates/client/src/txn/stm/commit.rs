@@ -13,7 +13,7 @@ pub(super) enum CommitResult {
 
 /// Applies all writes atomically, if the keys that were read have not changed.
 pub(super) async fn commit(client: &Client, sets: Sets) -> Result<CommitResult> {
-    if sets.is_settled() {
+    if sets.writes.is_empty() {
         return Ok(CommitResult::Done(sets.first.unwrap_or(Revision::ZERO)));
     }
     let keys = sets.keys();
@@ -28,5 +28,5 @@ pub(super) async fn commit(client: &Client, sets: Sets) -> Result<CommitResult> 
         let text = "what was read is changed: by a commit without an answer, or by somebody else";
         return Err(Error::with(ErrorKind::Ambiguous, text).at(&endpoint));
     }
-    Ok(CommitResult::Conflict(Sets::after_conflict(sets.isolation, now, outcome.revision)))
+    Ok(CommitResult::Conflict(Sets::after_conflict(now, outcome.revision)))
 }

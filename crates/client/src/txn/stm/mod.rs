@@ -21,7 +21,6 @@ use crate::txn::stm::commit::{CommitResult, commit};
 use crate::txn::stm::sets::Sets;
 use crate::{Client, Error, ErrorKind, IntoBytes, Result, Revision};
 
-pub use sets::Isolation;
 pub use transaction::Transaction;
 
 /// Result of a committed transaction.
@@ -56,7 +55,6 @@ pub struct Stm<'f, T> {
     client: Client,
     // The mutex makes the type `Sync`. It is never contended.
     body: Mutex<Body<'f, T>>,
-    isolation: Isolation,
     prefetch: Vec<Bytes>,
     attempts: u32,
 }
@@ -70,6 +68,8 @@ impl Client {
     /// Runs a function that reads and writes keys through a [`Transaction`], and commits its writes atomically if the
     /// keys it read have not changed meanwhile. Otherwise the function runs again, so it should have no other side
     /// effects.
+    ///
+    /// Each run reads all keys at one revision. It is also repeated if another client has since put a key that it only writes.
     ///
     /// ```no_run
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
@@ -100,39 +100,11 @@ impl Client {
         R: Future<Output = Result<T>> + Send + 'f,
     {
         let body: Body<'f, T> = Box::new(move |transaction| Box::pin(function(transaction)));
-        Stm {
-            client: self.clone(),
-            body: Mutex::new(body),
-            isolation: Isolation::default(),
-            prefetch: Vec::new(),
-            attempts: ATTEMPTS,
-        }
+        Stm { client: self.clone(), body: Mutex::new(body), prefetch: Vec::new(), attempts: ATTEMPTS }
     }
 }
 
 impl<T> Stm<'_, T> {
-    /// Sets the isolation level; [`SerializableSnapshot`](Isolation::SerializableSnapshot) by default.
-    ///
-    /// ```no_run
-    /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
-    /// use stentor_client::stm::{Isolation, Transaction};
-    ///
-    /// async fn copy(t: Transaction) -> stentor_client::Result<()> {
-    ///     if let Some(value) = t.get("/from").await? {
-    ///         t.put("/to", value);
-    ///     }
-    ///     Ok(())
-    /// }
-    ///
-    /// client.stm(copy).isolation(Isolation::Serializable).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn isolation(mut self, isolation: Isolation) -> Self {
-        self.isolation = isolation;
-        self
-    }
-
     /// Reads these keys in one call before the function runs. They count as read, even if the function doesn't use
     /// them.
     pub fn prefetch<I: IntoIterator<Item: IntoBytes>>(mut self, keys: I) -> Self {
@@ -148,28 +120,24 @@ impl<T> Stm<'_, T> {
     }
 
     async fn run(self) -> Result<Committed<T>> {
-        let Stm { client, body, isolation, prefetch, attempts } = self;
+        let Stm { client, body, prefetch, attempts } = self;
         let mut body = body.into_inner();
         let mut pauses = client.core.backoff.start();
-        let mut sets = Sets::new(isolation);
+        let mut sets = Sets::default();
         for attempt in 1..=attempts {
             let transaction = Transaction::new(&client, sets);
-            if !prefetch.is_empty() {
-                match transaction.fetch(&prefetch).await {
-                    Err(error) if !transaction.is_overtaken() => return Err(error),
-                    _ => {}
-                }
-            }
-            let ran = if transaction.is_overtaken() { None } else { Some(body(transaction.clone()).await) };
+            let ran = match transaction.fetch(&prefetch).await {
+                Ok(()) => body(transaction.clone()).await,
+                Err(error) => Err(error),
+            };
             let ended = transaction.end()?;
             sets = match ran {
-                _ if ended.overtaken => Sets::new(isolation),
-                Some(Ok(value)) => match commit(&client, ended.sets).await? {
+                _ if ended.overtaken => Sets::default(),
+                Ok(value) => match commit(&client, ended.sets).await? {
                     CommitResult::Done(revision) => return Ok(Committed { value, revision, attempts: attempt }),
                     CommitResult::Conflict(sets) => sets,
                 },
-                Some(Err(error)) => return Err(error),
-                None => Sets::new(isolation),
+                Err(error) => return Err(error),
             };
             if attempt < attempts {
                 client.core.back_off(&mut pauses).await;
@@ -188,4 +156,4 @@ impl<'f, T: Send + 'f> IntoFuture for Stm<'f, T> {
     }
 }
 
-debug_fields!(Stm<'a, T> { isolation, prefetch, attempts });
+debug_fields!(Stm<'a, T> { prefetch, attempts });

@@ -8,32 +8,6 @@ use stentor_proto::bug;
 use crate::txn::{Compare, Op, OpResult, delete, key, put};
 use crate::{Error, KeyValue, LeaseId, Result, Revision};
 
-/// Isolation level of a transaction of [`Client::stm`](crate::Client::stm).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum Isolation {
-    /// Reads all keys at one revision. The commit fails if another client has changed a key that was read, or put a key
-    /// that is written. A deletion by another client is detected only for keys that were read.
-    #[default]
-    SerializableSnapshot,
-    /// Reads all keys at one revision. The commit fails if a key that was read has changed. Keys written without having
-    /// been read are overwritten.
-    Serializable,
-    /// Reads each key on first use, and later reads return the same value. The commit fails if a key that was read has
-    /// changed. Related keys may be read at different revisions: such a run is repeated, but only after it has seen the
-    /// inconsistent state.
-    RepeatableReads,
-    /// Reads each key on first use. The commit has no conditions: concurrent writes are overwritten.
-    ReadCommitted,
-}
-
-impl Isolation {
-    /// Returns whether all reads are from one revision.
-    pub(super) fn is_snapshot(self) -> bool {
-        matches!(self, Isolation::SerializableSnapshot | Isolation::Serializable)
-    }
-}
-
 /// Keys and their pairs; `None` for keys that don't exist.
 pub(super) type Pairs = BTreeMap<Bytes, Option<KeyValue>>;
 
@@ -61,7 +35,6 @@ pub(super) enum Write {
 /// Read and write sets of one run.
 #[derive(Debug, Default)]
 pub(super) struct Sets {
-    pub(super) isolation: Isolation,
     pub(super) reads: Pairs,
     pub(super) writes: BTreeMap<Bytes, Write>,
     /// Revision of the first read, and of all reads if the isolation level requires a snapshot.
@@ -81,13 +54,9 @@ enum Guard {
 }
 
 impl Sets {
-    pub(super) fn new(isolation: Isolation) -> Sets {
-        Sets { isolation, ..Sets::default() }
-    }
-
     /// Creates the sets for a retry that starts with the pairs found by the conflict at `revision`.
-    pub(super) fn after_conflict(isolation: Isolation, known: Pairs, revision: Revision) -> Sets {
-        Sets { known, first: Some(revision), ..Sets::new(isolation) }
+    pub(super) fn after_conflict(known: Pairs, revision: Revision) -> Sets {
+        Sets { known, first: Some(revision), ..Sets::default() }
     }
 
     /// Returns the keys that must be fetched. Known values count as read from now on.
@@ -108,11 +77,6 @@ impl Sets {
     /// Returns all keys of the run in order.
     pub(super) fn keys(&self) -> BTreeSet<Bytes> {
         self.reads.keys().chain(self.writes.keys()).cloned().collect()
-    }
-
-    /// Returns whether no commit is necessary: nothing is written, and the reads are consistent or need not be checked.
-    pub(super) fn is_settled(&self) -> bool {
-        self.writes.is_empty() && (self.isolation != Isolation::RepeatableReads || self.reads.is_empty())
     }
 
     pub(super) fn conditions(&self) -> Vec<Compare> {
@@ -150,9 +114,7 @@ impl Sets {
         // A key never returns to an earlier revision. A key that didn't exist may be deleted again.
         let never_will = self.reads.iter().any(|(key, read)| {
             let revision = |pair: &KeyValue| pair.mod_revision();
-            read.is_some()
-                && self.isolation != Isolation::ReadCommitted
-                && read.as_ref().map(revision) != pair(key).map(revision)
+            read.is_some() && read.as_ref().map(revision) != pair(key).map(revision)
         });
         never_will && self.writes.iter().any(|(key, write)| self.is_untouched(key, write, pair(key)))
     }
@@ -180,11 +142,9 @@ impl Sets {
     }
 
     fn guard(&self, key: &Bytes) -> Option<Guard> {
-        match (self.isolation, self.reads.get(key)) {
-            (Isolation::ReadCommitted, _) => None,
-            (_, Some(read)) => Some(Guard::Changed(read.as_ref().map_or(Revision::ZERO, KeyValue::mod_revision))),
-            (Isolation::SerializableSnapshot, None) => self.first.map(Guard::NotAfter),
-            (Isolation::Serializable | Isolation::RepeatableReads, None) => None,
+        match self.reads.get(key) {
+            Some(read) => Some(Guard::Changed(read.as_ref().map_or(Revision::ZERO, KeyValue::mod_revision))),
+            None => self.first.map(Guard::NotAfter),
         }
     }
 }
@@ -205,13 +165,8 @@ mod tests {
         }))
     }
 
-    fn sets(
-        isolation: Isolation,
-        reads: &[(&'static str, Option<KeyValue>)],
-        writes: &[(&'static str, Write)],
-    ) -> Sets {
-        let mut sets = Sets::new(isolation);
-        sets.first = Revision::new(10);
+    fn sets(reads: &[(&'static str, Option<KeyValue>)], writes: &[(&'static str, Write)]) -> Sets {
+        let mut sets = Sets { first: Revision::new(10), ..Sets::default() };
         sets.reads.extend(reads.iter().map(|(key, pair)| (Bytes::from_static(key.as_bytes()), pair.clone())));
         sets.writes.extend(writes.iter().map(|(key, write)| (Bytes::from_static(key.as_bytes()), write.clone())));
         sets
@@ -222,48 +177,32 @@ mod tests {
     }
 
     #[test]
-    fn every_isolation_level_has_its_commit_conditions() {
-        use Isolation as I;
+    fn a_commit_has_a_condition_for_each_key() {
         let read = [("a", pair("a", "1", 5, 7, 2)), ("n", None)];
         let written = [("a", put_of("2")), ("w", put_of("2"))];
-        let text = |isolation| format!("{:?}", sets(isolation, &read, &written).conditions());
+        let text = format!("{:?}", sets(&read, &written).conditions());
         let of_reads = "\"a\" mod_revision == 7, \"n\" mod_revision == 0";
-        assert_eq!(text(I::SerializableSnapshot), format!("[{of_reads}, \"w\" mod_revision < 11]"));
-        assert_eq!(text(I::Serializable), format!("[{of_reads}]"));
-        assert_eq!(text(I::RepeatableReads), format!("[{of_reads}]"));
-        assert_eq!(text(I::ReadCommitted), "[]");
+        assert_eq!(text, format!("[{of_reads}, \"w\" mod_revision < 11]"));
     }
 
     #[test]
     fn commits_are_retried_only_if_they_invalidate_their_own_condition() {
-        use Isolation as I;
         let a = [("a", pair("a", "1", 5, 7, 2))];
-        let once = |isolation, reads: &[_], writes: &[_]| sets(isolation, reads, writes).at_most_once();
-        assert!(once(I::Serializable, &a, &[("a", put_of("2"))]));
-        assert!(once(I::RepeatableReads, &a, &[("a", Write::Delete)]));
-        assert!(once(I::SerializableSnapshot, &a, &[("a", put_of("2")), ("w", put_of("2"))]));
-        assert!(
-            !once(I::SerializableSnapshot, &a, &[("w", put_of("2"))]),
-            "the condition holds again once the key is deleted"
-        );
-        assert!(!once(I::Serializable, &a, &[("w", put_of("2"))]), "no condition concerns the written key");
-        assert!(
-            !once(I::SerializableSnapshot, &a, &[("w", Write::Delete)]),
-            "the condition still holds after the delete"
-        );
-        assert!(
-            !once(I::Serializable, &[("n", None)], &[("n", Write::Delete)]),
-            "deleting a missing key changes nothing"
-        );
-        assert!(!once(I::Serializable, &[("n", None)], &[("n", put_of("1"))]), "the created key may be deleted again");
-        assert!(once(I::Serializable, &[a[0].clone(), ("n", None)], &[("a", Write::Delete), ("n", put_of("1"))]));
-        assert!(!once(I::ReadCommitted, &a, &[("a", put_of("2"))]));
+        let once = |reads: &[_], writes: &[_]| sets(reads, writes).at_most_once();
+        assert!(once(&a, &[("a", put_of("2"))]));
+        assert!(once(&a, &[("a", Write::Delete)]));
+        assert!(once(&a, &[("a", put_of("2")), ("w", put_of("2"))]));
+        assert!(!once(&a, &[("w", put_of("2"))]), "the condition holds again once the key is deleted");
+        assert!(!once(&a, &[("w", Write::Delete)]), "the condition still holds after the delete");
+        assert!(!once(&[("n", None)], &[("n", Write::Delete)]), "deleting a missing key changes nothing");
+        assert!(!once(&[("n", None)], &[("n", put_of("1"))]), "the created key may be deleted again");
+        assert!(once(&[a[0].clone(), ("n", None)], &[("a", Write::Delete), ("n", put_of("1"))]));
     }
 
     /// Returns whether one key, read as (created 5, modified 7, version 2), proves that a write of "mine" without an
     /// answer was not applied.
     fn failed(now: Option<KeyValue>, write: Write) -> bool {
-        let sets = sets(Isolation::Serializable, &[("a", pair("a", "old", 5, 7, 2))], &[("a", write)]);
+        let sets = sets(&[("a", pair("a", "old", 5, 7, 2))], &[("a", write)]);
         sets.is_certainly_not_applied(&BTreeMap::from([(Bytes::from_static(b"a"), now)]))
     }
 
@@ -286,7 +225,7 @@ mod tests {
     #[test]
     fn one_untouched_key_proves_that_nothing_was_written() {
         let reads = [("a", pair("a", "old", 5, 7, 2)), ("b", pair("b", "old", 6, 6, 1))];
-        let sets = sets(Isolation::Serializable, &reads, &[("b", put_of("mine"))]);
+        let sets = sets(&reads, &[("b", put_of("mine"))]);
         let now = |a, b| BTreeMap::from([(Bytes::from_static(b"a"), a), (Bytes::from_static(b"b"), b)]);
         assert!(sets.is_certainly_not_applied(&now(pair("a", "other", 5, 9, 3), pair("b", "old", 6, 6, 1))));
         assert!(!sets.is_certainly_not_applied(&now(pair("a", "other", 5, 9, 3), pair("b", "mine", 6, 8, 2))));
@@ -294,8 +233,7 @@ mod tests {
 
     #[test]
     fn created_keys_may_have_been_deleted_again() {
-        let sets =
-            sets(Isolation::SerializableSnapshot, &[("n", None)], &[("n", put_of("mine")), ("w", put_of("mine"))]);
+        let sets = sets(&[("n", None)], &[("n", put_of("mine")), ("w", put_of("mine"))]);
         let now = [("n", pair("n", "other", 11, 11, 1)), ("w", pair("w", "old", 3, 3, 1))];
         let now = now.into_iter().map(|(key, pair)| (Bytes::from_static(key.as_bytes()), pair)).collect();
         assert!(!sets.is_certainly_not_applied(&now), "the condition may hold again before a delayed request arrives");

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use stentor_proto::debug_fields;
 
 use crate::txn::get;
-use crate::txn::stm::sets::{Isolation, Sets, Write, pairs_by_key};
+use crate::txn::stm::sets::{Sets, Write, pairs_by_key};
 use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
 
 /// Handle through which the function of [`Client::stm`](crate::Client::stm) reads and writes in one run of the
@@ -15,7 +15,6 @@ pub struct Transaction(Arc<Attempt>);
 
 struct Attempt {
     client: Client,
-    isolation: Isolation,
     run: Mutex<Option<Running>>,
     /// Serializes fetches, because the first one determines the revision of the others.
     fetching: tokio::sync::Mutex<()>,
@@ -30,9 +29,8 @@ pub(super) struct Running {
 
 impl Transaction {
     pub(super) fn new(client: &Client, sets: Sets) -> Transaction {
-        let isolation = sets.isolation;
         let run = Mutex::new(Some(Running { sets, overtaken: false }));
-        Transaction(Arc::new(Attempt { client: client.clone(), isolation, run, fetching: Default::default() }))
+        Transaction(Arc::new(Attempt { client: client.clone(), run, fetching: Default::default() }))
     }
 
     /// Returns the value of a key, including the writes of this run, or `None` if the key doesn't exist.
@@ -96,7 +94,7 @@ impl Transaction {
     pub(super) async fn fetch(&self, keys: &[Bytes]) -> Result<()> {
         let _one_at_a_time = self.0.fetching.lock().await;
         let (missing, at) = match self.0.run.lock().as_mut() {
-            Some(run) => (run.sets.missing(keys), run.sets.first.filter(|_| self.0.isolation.is_snapshot())),
+            Some(run) => (run.sets.missing(keys), run.sets.first),
             None => return Err(ended()),
         };
         if missing.is_empty() {
@@ -114,10 +112,6 @@ impl Transaction {
         Ok(())
     }
 
-    pub(super) fn is_overtaken(&self) -> bool {
-        self.0.run.lock().as_ref().is_some_and(|run| run.overtaken)
-    }
-
     /// Ends the run. Remaining handles have no effect afterwards.
     pub(super) fn end(&self) -> Result<Running> {
         self.0.run.lock().take().ok_or_else(ended)
@@ -128,4 +122,4 @@ fn ended() -> Error {
     Error::with(ErrorKind::Closed, "this run of the transaction has ended")
 }
 
-debug_fields!(Transaction { isolation: 0.isolation });
+debug_fields!(Transaction {});

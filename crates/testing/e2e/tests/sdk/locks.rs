@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use stentor_client::stm::Isolation;
 use stentor_client::txn::put;
 use stentor_client::{Client, KeyRange, Observation, OwnershipLoss};
 use stentor_harness::process::{Running, Signal, ctl_command};
@@ -68,7 +67,7 @@ async fn locks_are_exclusive(binary: &Path) -> Result<()> {
                     t.put("n", (count + 1_u32).to_string());
                     Ok(())
                 });
-                add.isolation(Isolation::Serializable).await?;
+                add.await?;
             }
             stentor_client::Result::Ok(())
         });
