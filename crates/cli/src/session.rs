@@ -1,8 +1,10 @@
 //! Connection settings from global flags and environment variables.
 
+use std::collections::HashSet;
 use std::fmt::Display;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use stentor_client::ClientBuilder;
 use stentor_client::monitoring::ClientEvent;
 use stentor_client::raw::{self, Client, Error, Unary};
@@ -316,9 +318,10 @@ impl Session {
 
     /// Like [`client`](Self::client), but reports on standard error when an endpoint fails.
     pub(crate) fn client_reporting_outages(&self) -> Result<stentor_client::Client> {
-        let builder = self.builder(self.given_endpoints()?).on_event(|event| {
-            if let ClientEvent::EndpointDown { reason, .. } = event {
-                eprintln!("{reason}; retrying");
+        let outage = Outage::default();
+        let builder = self.builder(self.given_endpoints()?).on_event(move |event| {
+            if let Some(news) = outage.news(event) {
+                eprintln!("{news}; retrying");
             }
         });
         builder.build().map_err(Failure::args)
@@ -433,6 +436,29 @@ impl Session {
     }
 }
 
+/// The failures that were reported since a watch last worked. A member that hangs, or a relay without its source, passes
+/// each check and then refuses the watch again.
+#[derive(Default)]
+struct Outage(Mutex<HashSet<String>>);
+
+impl Outage {
+    fn news(&self, event: &ClientEvent) -> Option<String> {
+        let mut reported = self.0.lock();
+        match event {
+            ClientEvent::EndpointDown { endpoint, reason } => {
+                let line =
+                    if reason.contains(endpoint.as_str()) { reason.clone() } else { format!("{endpoint}: {reason}") };
+                reported.insert(line.clone()).then_some(line)
+            }
+            ClientEvent::WatchResumed { .. } => {
+                reported.clear();
+                None
+            }
+            _ => None,
+        }
+    }
+}
+
 /// Prints why a server is unreachable, and returns the error that etcdctl reports for it. Other errors are unchanged.
 pub(crate) fn as_timeout(error: Error) -> Error {
     if !matches!(error, Error::Unreachable { .. }) {
@@ -475,6 +501,18 @@ mod tests {
     fn session_of(flags: Globals, env: &[(&str, &str)], entered: &str) -> Result<Session> {
         let env = |name: &str| env.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
         Session::new(&flags, env, |_| Ok(entered.to_owned()))
+    }
+
+    #[tokio::test]
+    async fn a_failure_is_reported_once_per_outage() {
+        let endpoint = stentor_client::Client::builder(["a:1"]).build().unwrap().endpoints().remove(0);
+        let down = ClientEvent::EndpointDown { endpoint: endpoint.clone(), reason: "no leader".to_owned() };
+        let up = ClientEvent::EndpointUp { endpoint: endpoint.clone() };
+        let resumed = ClientEvent::WatchResumed { endpoint, watchers: 1, gap: Duration::ZERO };
+        let outage = Outage::default();
+        let lines: Vec<_> =
+            [&down, &up, &down, &up, &resumed, &down].into_iter().filter_map(|event| outage.news(event)).collect();
+        assert_eq!(lines, ["a:1: no leader"; 2]);
     }
 
     #[test]

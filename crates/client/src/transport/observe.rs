@@ -11,7 +11,8 @@ use crate::{Endpoint, Error};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ClientEvent {
-    /// An endpoint has failed. It is not used until it recovers.
+    /// An endpoint has failed. It is not used until it recovers. Reported again if it answers meanwhile but is unusable for
+    /// another reason, for example because it belongs to another cluster.
     EndpointDown {
         /// The endpoint.
         endpoint: Endpoint,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use stentor_client::monitoring::ClientEvent;
 use stentor_client::{ErrorKind, KeyRange};
 use tokio::time::sleep;
 use tower::ServiceExt as _;
@@ -44,6 +45,27 @@ async fn a_stray_endpoint_is_not_used_even_in_an_outage() {
     let written = client.put("k", "").await.unwrap();
     assert_eq!(soon(events.next()).await.unwrap().unwrap().revision(), written);
     assert_eq!(servers[other].revision(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_watch_names_a_cluster_that_appears_at_a_failed_endpoint() {
+    let own = TestServer::start().await;
+    let other = foreign().await;
+    other.network.disconnect();
+    let (report, reasons) = std::sync::mpsc::channel();
+    let builder = over([own.network.clone(), other.network.clone()]).on_event(move |event| {
+        if let ClientEvent::EndpointDown { reason, .. } = event {
+            report.send(reason.clone()).ok();
+        }
+    });
+    let _watch = builder.build().unwrap().watch(KeyRange::all()).await.unwrap();
+    own.network.disconnect();
+    sleep(Duration::from_secs(60)).await;
+    other.network.join(other.port());
+    sleep(Duration::from_secs(60)).await;
+    assert!(reasons.try_iter().last().unwrap().contains("belongs to cluster"));
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(reasons.try_iter().next(), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -127,6 +127,16 @@ impl Health {
         self.members.iter().filter(|(_, member)| member.is_usable()).map(|(index, _)| *index)
     }
 
+    /// Returns whether a problem tells an operator more than the last one. A member that hangs passes its checks and then
+    /// refuses again, and an endpoint that was down may come back as another cluster.
+    pub(super) fn is_news(&self, index: usize, problem: &EndpointProblem, now: Instant) -> bool {
+        let Some((last, at)) = self.last_problem(index) else { return true };
+        match self.problem(index) {
+            Some(_) => last != problem && !matches!(problem, EndpointProblem::Unreachable(_)),
+            None => last != problem || now >= *at + HEALTHY_AFTER,
+        }
+    }
+
     /// Records a failed call or check. Returns true if the endpoint was in use, and needs a new check.
     pub(crate) fn failed(&mut self, index: usize, problem: EndpointProblem, now: Instant) -> bool {
         let Some(member) = self.members.get_mut(&index) else { return false };

@@ -21,7 +21,7 @@ pub(crate) enum Successors {
 
 /// The cluster that answered first, until a successor has replaced it.
 #[derive(Default)]
-pub(super) struct Identity {
+pub(crate) struct Identity {
     /// Ids of the clusters to which the client has belonged, the present one last. A backup may be restored twice.
     clusters: Vec<u64>,
     /// Time of the first answer from another cluster since the last one from this, and the number of such answers.
@@ -44,7 +44,7 @@ enum Seen {
 
 impl Identity {
     /// Returns the id of the cluster; 0 before the first answer.
-    pub(super) fn cluster(&self) -> u64 {
+    pub(crate) fn cluster(&self) -> u64 {
         self.clusters.last().copied().unwrap_or(0)
     }
 

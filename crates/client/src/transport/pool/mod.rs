@@ -303,7 +303,7 @@ impl Pool {
         Err(Fault::OtherCluster { endpoint: endpoint.to_string(), cluster, own })
     }
 
-    fn identity(&self) -> MutexGuard<'_, Identity> {
+    pub(crate) fn identity(&self) -> MutexGuard<'_, Identity> {
         self.0.identity.lock()
     }
 
@@ -329,14 +329,21 @@ impl Pool {
     /// Marks an endpoint as unhealthy.
     fn problem(&self, index: usize, problem: EndpointProblem) {
         let reason = problem.text().to_owned();
+        let is_news = self.health().is_news(index, &problem, Instant::now());
         let went_down = self.health().failed(index, problem, Instant::now());
         if self.health().distrust().is_some() {
             self.0.distrust.send_replace(());
         }
-        if went_down && let Some(member) = self.0.member(index) {
+        if (went_down || is_news)
+            && let Some(member) = self.0.member(index)
+        {
             let endpoint = member.endpoint.clone();
-            tracing::warn!(%endpoint, reason, "endpoint failed");
+            if is_news {
+                tracing::warn!(%endpoint, reason, "endpoint failed");
+            }
             self.0.options.observer.emit(|| ClientEvent::EndpointDown { endpoint, reason });
+        }
+        if went_down {
             self.start_check(index, None);
         }
     }
