@@ -37,6 +37,11 @@ impl PooledChannel {
         &self.connection.endpoint
     }
 
+    /// Returns the id of the cluster that the client uses by now; 0 if no answer has named one.
+    pub fn cluster_id(&self) -> u64 {
+        self.pool.identity().cluster()
+    }
+
     /// Returns the server's limit for the concurrent calls on this connection, if it has one. Further calls wait.
     pub fn max_streams(&self) -> Option<u32> {
         self.connection.state.max_streams()

@@ -48,7 +48,7 @@ pub(crate) async fn watched_keys(source: &Source) -> KeyRange {
 /// Returns the version of a member, or `None` if it requires authentication for that, which only recent versions do.
 async fn version(source: &Source) -> Option<String> {
     loop {
-        let connection = source.connection(Purpose::Call).await;
+        let connection = source.client().pooled_channel(Purpose::Call).await;
         let mut maintenance = MaintenanceClient::new(connection.channel.clone());
         match timeout(VERSION_TIME, maintenance.status(StatusRequest {})).await {
             Ok(Ok(status)) => return Some(status.into_inner().version),

@@ -9,6 +9,8 @@ use stentor_client::request::ReadPoint;
 use stentor_client::{Client, ErrorKind, KeyRange, Result};
 use stentor_proto::{RangeEnd, Revision};
 
+use crate::Relay;
+
 /// The source. Cheap to clone; clones share their connections.
 #[derive(Clone, Debug)]
 pub struct Source {
@@ -95,11 +97,19 @@ impl Source {
             Ok(ReadPoint::from(&read))
         })
     }
+}
 
+impl Relay {
     /// Returns a connection for the calls of clients, which bring their own credentials. Each purpose has its own, so
     /// that a large answer doesn't delay events. Waits while no endpoint is healthy, so callers need a deadline. Cancel
     /// safe.
     pub(crate) async fn connection(&self, purpose: Purpose) -> SourceConnection {
-        self.client.pooled_channel(purpose).await
+        let connection = self.source().client.pooled_channel(purpose).await;
+        // Another cluster has replaced the source. Until the relay has started again with that id, its clients can't know,
+        // so that cluster must neither get their writes nor judge their permissions.
+        if ![0, self.node().identity().cluster_id].contains(&connection.cluster_id()) {
+            return std::future::pending().await;
+        }
+        connection
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::{Pair, RELAY, SOURCE, member, serializable};
-use crate::harness::{get, put, refused};
+use crate::harness::{TestMember, get, put, refused};
 use crate::watch::client::{Watching, key};
 
 #[tokio::test(start_paused = true)]
@@ -132,4 +132,24 @@ async fn watches_and_serializable_reads_go_on_without_the_source() {
     assert_eq!(watching.revisions(id), [missed]);
     pair.relay.kv().put(put("a", "4")).await.unwrap();
     assert_eq!(pair.read(get("a")).await, (Some("4".to_owned()), RELAY));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_write_is_forwarded_to_another_cluster_than_that_of_the_copy() {
+    let source = Pair::source().await;
+    let other = TestMember::start(&["--cluster-id=0xc2"]).await;
+    let ports = [source.port(), other.port()];
+    let pair = Pair::relay(source, |client| {
+        let connect = move |to: stentor_client::Endpoint| {
+            std::future::ready(ports[usize::from(to.as_str() == "other:1")].connect())
+        };
+        client.connector(connect).accept_replaced_cluster()
+    })
+    .await;
+    pair.is_copying.send_replace(false);
+    let client = pair.copy.source().client();
+    client.set_endpoints(["other:1"]).unwrap();
+    client.with_call_timeout(None).get("k").await.unwrap();
+    refused(pair.relay.kv().put(put("k", "v")).await, EtcdError::NoLeader);
+    assert_eq!(other.revision(), 1);
 }

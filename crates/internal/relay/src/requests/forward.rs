@@ -62,8 +62,7 @@ impl Requests {
     /// Forwards a call with the caller's metadata, which includes its credentials and its deadline. The first frame of
     /// a single answer includes its response header.
     pub(super) async fn forward(&self, mut request: Request<Body>, purpose: Purpose) -> Response<Body> {
-        let Ok(connection) = tokio::time::timeout(CONNECTION_TIME, self.relay.source().connection(purpose)).await
-        else {
+        let Ok(connection) = tokio::time::timeout(CONNECTION_TIME, self.relay.connection(purpose)).await else {
             // Certain not to have been executed, like a write that a member without a leader refuses.
             return Status::from(EtcdError::NoLeader).into_http();
         };

@@ -381,7 +381,7 @@ impl Permissions {
     {
         let calling = async {
             for _ in 0..ATTEMPTS {
-                let connection = self.relay.source().connection(Purpose::Call).await;
+                let connection = self.relay.connection(Purpose::Call).await;
                 match call(connection.channel.clone()).await {
                     Ok(answer) => {
                         connection.succeeded();

@@ -63,7 +63,7 @@ impl Requests {
                 return None;
             }
             let asking = Box::pin(async {
-                let connection = self.relay.source().connection(Purpose::Call).await;
+                let connection = self.relay.connection(Purpose::Call).await;
                 AuthClient::new(connection.channel.clone()).auth_status(credentials.request(AuthStatusRequest {})).await
             });
             let name = match timeout(CONNECTION_TIME, asking).await.ok()? {
