@@ -10,7 +10,7 @@ use crate::KeyValue;
 use crate::reason::{BoxError, Reason, describe};
 use crate::transport::caught_call;
 
-/// A pair with its decoded value; see [`Collection`](crate::typed::Collection). It
+/// A pair with its decoded value; see `Collection`. It
 /// dereferences to the decoded value.
 #[derive(Debug)]
 pub struct Entry<T> {
@@ -18,7 +18,7 @@ pub struct Entry<T> {
     pub(crate) value: T,
 }
 
-/// Error of a value that can't be decoded; see [`Collection`](crate::typed::Collection).
+/// Error of a value that can't be decoded; see `Collection`.
 /// Clones are cheap.
 #[derive(Clone)]
 pub struct DecodeError(Arc<Undecoded>);
@@ -41,7 +41,7 @@ impl<T> Entry<T> {
         }
     }
 
-    /// Returns the key. That of a [`Collection`](crate::typed::Collection) is relative to its prefix.
+    /// Returns the key. That of a `Collection` is relative to its prefix.
     pub fn key(&self) -> &Bytes {
         self.pair.key()
     }

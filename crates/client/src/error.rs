@@ -97,7 +97,7 @@ pub enum ErrorKind {
     RootUserMissing,
     /// A lock or leadership is not held, or was lost: its lease ended, or its key was deleted.
     LeaseLost,
-    /// The keys read by a transaction of [`Client::stm`](crate::Client::stm) were changed by other clients in every
+    /// The keys read by a transaction of `Client::stm` were changed by other clients in every
     /// attempt. No data was written. Also returned if a key of a `RestorePlan` has
     /// changed.
     Conflict,
@@ -139,7 +139,7 @@ pub enum ErrorKind {
     /// the history, and choose a revision instead.
     UnreliableTime,
     /// An update would drop a field of the stored value that the program's type doesn't know. Nothing was changed. See
-    /// [`Collection::dropping_unknown_fields`](crate::typed::Collection::dropping_unknown_fields).
+    /// `Collection::dropping_unknown_fields`.
     UnknownField,
     /// Every endpoint leads to another cluster than the client's, which isn't known to be restored from it. Nothing was
     /// changed. See [`ClientBuilder::accept_replaced_cluster`](crate::ClientBuilder::accept_replaced_cluster).

@@ -152,6 +152,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 // Some internal types are public only with the feature `raw`.
 #![cfg_attr(not(feature = "raw"), allow(unreachable_pub))]
+// The lower layers have helpers for the optional ones, all of which a controller uses.
+#![cfg_attr(not(feature = "controller"), allow(dead_code, unused_imports))]
 
 // Modules from the lowest layer to the highest. Each uses only those above it.
 //

@@ -68,7 +68,7 @@ impl Client {
     /// history (Stentor's `--history-retention`). Without that, and after a restore, it yields a [`Gap`](Update::Gap) and
     /// then the net difference, including deletions.
     ///
-    /// For values of your own type, see [`Collection::follow`](crate::typed::Collection::follow).
+    /// For values of your own type, see `Collection::follow`.
     pub fn follow(&self, range: KeyRange) -> Follow {
         Follow::new(self, range, |pair| pair)
     }

@@ -158,7 +158,7 @@ impl Lease {
     /// not continue without the lease should wait for [`doubted`](Self::doubted). The future does not keep the lease
     /// alive.
     ///
-    /// To keep a key in the store while the program runs, use [`Client::register`], which replaces a lost lease by itself.
+    /// To keep a key in the store while the program runs, use `Client::register`, which replaces a lost lease by itself.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

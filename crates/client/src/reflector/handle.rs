@@ -70,7 +70,7 @@ impl<V> Reflector<V> {
     /// cases, this waits until something changes in the range.
     ///
     /// Servers also send none while another watch of the client waits for the next revision, as a
-    /// [`Leadership`](crate::Leadership) that has just been won may do. In this case, this waits for the next write to any key.
+    /// `Leadership` that has just been won may do. In this case, this waits for the next write to any key.
     ///
     /// # Errors
     /// Returns the errors of [`ready`](Self::ready).

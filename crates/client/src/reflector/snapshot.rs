@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use crate::{DecodeError, KeyValue, Revision};
 
-/// The content of a [`Reflector`](crate::Reflector) or a [`Collection`](crate::typed::Collection) at one revision, in key
+/// The content of a [`Reflector`](crate::Reflector) or a `Collection` at one revision, in key
 /// order.
 #[derive(Debug)]
 pub struct Snapshot<V = KeyValue> {

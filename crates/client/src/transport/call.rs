@@ -80,6 +80,7 @@ impl Timeouts {
     }
 
     /// Limits the time to reach a server, but not the time until it answers.
+    #[cfg(feature = "admin")]
     pub(crate) fn unlimited_answer(self) -> Timeouts {
         Timeouts { limit: Limit::Sending, ..self }
     }
