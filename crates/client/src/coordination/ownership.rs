@@ -13,7 +13,7 @@ use crate::{KeyRange, Lease, LeaseState, OwnershipLoss, Revision};
 ///
 /// **It can be lost while it is held**: if its lease is not renewed in time, because the program or the network
 /// stalled, or if its key is deleted. Another program may own the name then. [`lost`](Self::lost) reports this; stop
-/// the protected work when it returns. For writes that must never happen twice, use [`txn`](Self::txn) or [`Collection::fenced`], or pass
+/// the protected work when it returns. For writes that must never happen twice, use [`txn`](Self::txn) or `Collection::fenced`, or pass
 /// [`fence`](Self::fence) to a store that rejects lower numbers.
 ///
 /// ```no_run
