@@ -6,7 +6,6 @@ use stentor_proto::debug_fields;
 use crate::coordination::loss::key_lost;
 use crate::coordination::queue_key::QueueKey;
 use crate::txn::{Txn, key};
-use crate::typed::Collection;
 use crate::{KeyRange, Lease, LeaseState, OwnershipLoss, Revision};
 
 /// Exclusive ownership of a name: what [`LockGuard`](crate::LockGuard) and [`Leadership`](crate::Leadership) have in
@@ -14,7 +13,7 @@ use crate::{KeyRange, Lease, LeaseState, OwnershipLoss, Revision};
 ///
 /// **It can be lost while it is held**: if its lease is not renewed in time, because the program or the network
 /// stalled, or if its key is deleted. Another program may own the name then. [`lost`](Self::lost) reports this; stop
-/// the protected work when it returns. For writes that must never happen twice, use [`txn`](Self::txn) or [`Collection::fenced`], or pass
+/// the protected work when it returns. For writes that must never happen twice, use [`txn`](Self::txn) or `Collection::fenced`, or pass
 /// [`fence`](Self::fence) to a store that rejects lower numbers.
 ///
 /// ```no_run
@@ -90,7 +89,8 @@ impl Ownership {
     }
 }
 
-impl<T: Send + Sync + 'static> Collection<T> {
+#[cfg(feature = "typed")]
+impl<T: Send + Sync + 'static> crate::typed::Collection<T> {
     /// Returns a collection of the same keys that writes only while a lock or leadership is held. The server checks that
     /// in the same transaction, so even a request that was delayed can't overwrite what the next owner has written.
     ///
@@ -108,9 +108,11 @@ impl<T: Send + Sync + 'static> Collection<T> {
     /// # }
     /// ```
     #[must_use]
-    pub fn fenced(&self, ownership: &Ownership) -> Collection<T> {
+    pub fn fenced(&self, ownership: &Ownership) -> Self {
         let key = ownership.key.client.namespace.absolute(ownership.key());
-        self.with_client(self.client.fenced(key, ownership.created))
+        let mut fenced = self.clone();
+        fenced.client.fences.push((key, ownership.created));
+        fenced
     }
 }
 
