@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::member::{Member, Origin};
 use crate::metrics::Metrics;
 
-/// Maximum time for client calls to finish during a shutdown.
+/// Maximum time for client calls to finish during a shutdown. It is fixed, so that a stuck client can't delay a stop.
 const CLIENTS_STOP_TIME: Duration = Duration::from_millis(800);
 
 /// Maximum time for the calls of other members to finish during a shutdown.

@@ -17,17 +17,15 @@ use tokio::time::sleep;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// Maximum time to connect to a member. The kernel would keep trying for minutes.
-const CONNECT_TIME: Duration = Duration::from_secs(2);
+use crate::settings::Settings;
 
 /// Time after which the next address of a host name is tried, while the previous one has not answered.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Keepalive interval and timeout. A silent connection is pinged after this time, and closed if it stays silent for the
-/// same time again.
+/// Silence after which a connection is pinged.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(1);
 
-/// Keepalive timeout for store transfers, where pings queue behind up to a megabyte of data.
+/// Minimum keepalive timeout for store transfers, where pings queue behind up to a megabyte of data.
 const BULK_KEEPALIVE: Duration = Duration::from_secs(20);
 
 /// Byte stream to another member.
@@ -102,16 +100,16 @@ impl Dialer {
     ///
     /// # Errors
     /// Returns an error if the URL is invalid.
-    pub(crate) fn channel(&self, url: &str) -> Result<Channel, Status> {
-        self.channel_with_keepalive(url, KEEPALIVE)
+    pub(crate) fn channel(&self, url: &str, settings: &Settings) -> Result<Channel, Status> {
+        self.channel_with_keepalive(url, settings, settings.time_limit())
     }
 
     /// Like [`Dialer::channel`], for transferring a whole store.
     ///
     /// # Errors
     /// Returns an error if the URL is invalid.
-    pub(crate) fn bulk_channel(&self, url: &str) -> Result<Channel, Status> {
-        self.channel_with_keepalive(url, BULK_KEEPALIVE)
+    pub(crate) fn bulk_channel(&self, url: &str, settings: &Settings) -> Result<Channel, Status> {
+        self.channel_with_keepalive(url, settings, settings.time_limit().max(BULK_KEEPALIVE))
     }
 
     /// Returns whether `url` is the peer URL of an etcd member. There is no time limit.
@@ -133,7 +131,7 @@ impl Dialer {
         ask.await.unwrap_or(false)
     }
 
-    fn channel_with_keepalive(&self, url: &str, keepalive: Duration) -> Result<Channel, Status> {
+    fn channel_with_keepalive(&self, url: &str, settings: &Settings, keepalive: Duration) -> Result<Channel, Status> {
         let bad = |why: String| Status::invalid_argument(format!("the peer URL {url} {why}"));
         let url = Url::parse(url).map_err(|error| bad(error.to_string()))?;
         let target = Target::of(&url);
@@ -146,7 +144,7 @@ impl Dialer {
             async move { connection.await.map(TokioIo::new) }
         });
         Ok(endpoint
-            .connect_timeout(CONNECT_TIME)
+            .connect_timeout(settings.connect_time())
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(keepalive)
             .keep_alive_while_idle(true)
@@ -162,7 +160,7 @@ async fn connect(target: &Target) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Connects to one of the addresses of a host. An address that drops packets must not use up [`CONNECT_TIME`].
+/// Connects to one of the addresses of a host. An address that drops packets must not use up the time for that.
 async fn first_to_answer<T, F>(addresses: Vec<SocketAddr>, connect: impl Fn(SocketAddr) -> F) -> io::Result<T>
 where
     F: Future<Output = io::Result<T>>,

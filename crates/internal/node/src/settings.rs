@@ -106,9 +106,31 @@ impl Settings {
         self.max_request_bytes.saturating_mul(2).saturating_add(8 << 20)
     }
 
-    /// Returns the maximum time of a write or linearizable read.
+    /// Returns the maximum time of a write or linearizable read. A silent connection between members is kept for as
+    /// long, since the writes that were forwarded on it are lost with it.
     pub fn time_limit(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout
+    }
+
+    /// Returns the time that another member gets for one exchange of messages. That is the election timeout, which says
+    /// how slow the network may be, but at least the second after which TCP repeats a lost attempt to connect.
+    pub fn answer_time(&self) -> Duration {
+        self.election_timeout.max(Duration::from_secs(1))
+    }
+
+    /// Returns the maximum time to connect to a member, with one exchange each for TCP and TLS. It is never below etcd's.
+    pub(crate) fn connect_time(&self) -> Duration {
+        2 * self.answer_time()
+    }
+
+    /// Returns the maximum time to connect to a member and get an answer.
+    pub(crate) fn first_answer_time(&self) -> Duration {
+        self.connect_time() + self.answer_time()
+    }
+
+    /// Returns the maximum time for a leader to hand over before it stops. With much more, an election would be as fast.
+    pub fn hand_over_time(&self) -> Duration {
+        self.answer_time() / 2
     }
 
     /// Returns the time after which a member checks its damaged store again, if no other member can replace it. The

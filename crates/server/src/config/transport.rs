@@ -12,10 +12,9 @@ use super::Config;
 /// Number of bytes by which a message may exceed the maximum size of a write.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
-/// Members may ping as often as they like. Short timeouts detect a member that lost power while sending a store, which
-/// blocks other transfers.
-const PEER_KEEPALIVE: Keepalive =
-    Keepalive { min_time: Duration::ZERO, interval: Some(Duration::from_secs(2)), timeout: Duration::from_secs(3) };
+/// Silence after which a member's connection is pinged. One that has lost power while sending a store would block other
+/// transfers.
+const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Paths of the methods whose calls are never reported as slow.
 static WAITING: LazyLock<Vec<&str>> =
@@ -80,7 +79,12 @@ impl Config {
     pub fn peer_transport(&self) -> Settings {
         Settings {
             max_concurrent_streams: None,
-            keepalive: PEER_KEEPALIVE,
+            // Members may ping as often as they like.
+            keepalive: Keepalive {
+                min_time: Duration::ZERO,
+                interval: Some(PEER_PING_INTERVAL),
+                timeout: self.node.time_limit(),
+            },
             max_message_bytes: self.node.max_message_bytes(),
             waiting_calls: &[],
             urgent_calls: &[],

@@ -33,7 +33,7 @@ use super::{Reply, history, split};
 use crate::prefixes;
 use crate::watchers::{self, Query};
 
-/// Time that another member has to answer.
+/// Time that another member has to answer. It is fixed, so that the caller gets the other answers before its deadline.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 /// gRPC service `Introspection`.

@@ -40,7 +40,7 @@ impl Data for Directory {
         if config.node.force_new_cluster
             && let Some(member) = directory.contents()?.ownership()
         {
-            stentor_node::ensure_no_majority(&member.others, dialer, member.cluster_id.0).await?;
+            stentor_node::ensure_no_majority(&config.node, &member.others, dialer, member.cluster_id.0).await?;
         }
         Ok(Opened {
             is_unclaimed: data_dir::is_unclaimed(&storage)?,

@@ -3,7 +3,6 @@
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures::future::{BoxFuture, Either};
 use stentor_node::{Environment, Halt, StartError};
@@ -18,9 +17,6 @@ use super::{Failure, Host, Lifecycle, tls};
 use crate::config::Config;
 use crate::member::Member;
 use crate::relay;
-
-/// Maximum time for a leader to hand over before it stops. Otherwise the followers wait for an election timeout.
-const HAND_OVER_TIME: Duration = Duration::from_millis(500);
 
 /// Runs the member until it is stopped, removed from its cluster, or fails. `damage` has ended the previous run.
 pub(super) fn run<'a>(
@@ -117,8 +113,8 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
     if has_served {
         // Both need the other members, so they precede the stop. Only the leader knows how much time leases have left,
         // so it records that before it hands over.
-        node.leases.checkpoint(HAND_OVER_TIME).await;
-        node.leadership.hand_over(HAND_OVER_TIME).await;
+        node.leases.checkpoint(config.node.hand_over_time()).await;
+        node.leadership.hand_over(config.node.hand_over_time()).await;
         member.set_stopping().await;
         data.record(&node);
     }

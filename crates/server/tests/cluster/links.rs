@@ -5,10 +5,12 @@ use std::time::Duration;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_harness::network::Mode;
-use stentor_proto::etcdserverpb::{LeaseGrantRequest, MemberUpdateRequest};
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::{LeaseGrantRequest, MemberRemoveRequest, MemberUpdateRequest};
 use tokio::time::sleep;
 
 use super::leases::{keep_alive, leases};
+use crate::harness::refused;
 
 /// Calls to the leader use the same working URL as Raft messages.
 #[tokio::test(start_paused = true)]
@@ -62,6 +64,35 @@ async fn a_slow_link_stays_open_and_a_silent_one_does_not() {
     cluster.until_caught_up(slow, leader).await;
     assert_eq!(link.accepted(), made);
     link.set(Mode::Held);
-    sleep(Duration::from_millis(2_500)).await;
+    sleep(cluster.member(leader).node.local.settings.time_limit() + Duration::from_millis(1_500)).await;
     assert!(link.accepted() > made);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blackout_within_the_election_timeout_breaks_no_link_and_fails_no_write() {
+    for (flag, seconds) in [("--election-timeout=5000", 3), ("--election-timeout=20000", 12)] {
+        let cluster = TestCluster::start(3, &[flag]).await;
+        let follower = cluster.until_leader(&[1, 2, 3]).await % 3 + 1;
+        // Some connections are opened only when they are first needed.
+        sleep(Duration::from_secs(60)).await;
+        let made = cluster.network.accepted();
+        cluster.network.set_all(&[1, 2, 3], Mode::Held);
+        let blackout = async {
+            sleep(Duration::from_secs(seconds)).await;
+            cluster.network.heal();
+        };
+        tokio::join!(cluster.put(follower, "k", "v"), blackout).0.unwrap();
+        assert_eq!(cluster.network.accepted(), made, "{flag}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_member_does_not_count_as_running_while_its_link_is_open() {
+    let cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let others = cluster.others(leader);
+    cluster.network.set_all(&[leader, others[0]], Mode::Held);
+    sleep(Duration::from_millis(2_500)).await;
+    let removal = MemberRemoveRequest { id: cluster.id(others[1]) };
+    refused(cluster.membership(leader).member_remove(removal).await, EtcdError::Unhealthy);
 }

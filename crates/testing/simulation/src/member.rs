@@ -32,9 +32,6 @@ const PORT: u16 = 2379;
 /// Members listen on both ports, and advertise one or both.
 const PEER_PORTS: [u16; 2] = [2380, 2381];
 
-/// Same as in the server's process.
-const HAND_OVER_TIME: Duration = Duration::from_millis(500);
-
 /// Correct time at the start of a run, in milliseconds since the Unix epoch.
 const START_TIME_MS: u64 = 1_700_000_000_000;
 
@@ -296,7 +293,7 @@ async fn hand_over(world: &World, number: usize, member: &Member) {
     let node = &member.node;
     let leads = || node.leadership.leader() == Some(node.identity().member_id);
     let led = leads();
-    node.leadership.hand_over(HAND_OVER_TIME).await;
+    node.leadership.hand_over(node.local.settings.hand_over_time()).await;
     let mut state = world.lock();
     state.reached.hand_overs += u64::from(led && !leads());
     state.trace_event(now(), format_args!("m{number} has stopped gracefully; was the leader: {led}"));

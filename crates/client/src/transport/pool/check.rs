@@ -22,7 +22,8 @@ use crate::transport::race::staggered;
 /// cost a call its timeout.
 const GREETING_TIME: Duration = Duration::from_secs(1);
 
-/// Time after which a member that answers nothing counts as gone, at the first check.
+/// Time after which a member that answers nothing counts as gone, at the first check. It can be short, since only new
+/// calls go elsewhere: those that were sent keep their connection and their own timeout.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Checks that reach only members without a leader take a new connection this many times in a row, and then only

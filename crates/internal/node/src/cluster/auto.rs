@@ -12,7 +12,7 @@ use tonic::Status;
 use tracing::warn;
 
 use super::bootstrap::{BEFORE_FIRST, Joined, several_members};
-use super::join::{JoinError, ask_in_time, changes, check, check_version, had_data, is_own};
+use super::join::{JoinError, ask_unless_etcd, changes, check, check_version, had_data, is_own};
 use super::rejoin::{LOG_INTERVAL, RejoinError, Remembered, rejoin};
 use crate::dial::Dialer;
 use crate::integrity::Damage;
@@ -49,7 +49,7 @@ pub fn create_or_join<'a>(
             let mut calls = Vec::new();
             for member in members.iter().filter(|member| member.id != own.member_id) {
                 let urls = settings.initial_cluster.get(&member.name).into_iter().flatten();
-                calls.extend(urls.map(|url| call(member, url, dialer)));
+                calls.extend(urls.map(|url| call(settings, member, url, dialer)));
             }
             let answers: Result<Vec<_>, _> = join_all(calls).await.into_iter().collect();
             let reason = match judge(settings, &own, answers?) {
@@ -73,8 +73,13 @@ pub fn create_or_join<'a>(
 /// A member of `--initial-cluster`, and what one of its URLs has answered.
 type Answer<'a> = (&'a MemberRecord, Result<MembersResponse, Status>);
 
-async fn call<'a>(member: &'a MemberRecord, url: &Url, dialer: &Dialer) -> Result<Answer<'a>, JoinError> {
-    Ok((member, ask_in_time(url, dialer).await?))
+async fn call<'a>(
+    settings: &Settings,
+    member: &'a MemberRecord,
+    url: &Url,
+    dialer: &Dialer,
+) -> Result<Answer<'a>, JoinError> {
+    Ok((member, ask_unless_etcd(settings, url, dialer).await?))
 }
 
 #[derive(Debug)]

@@ -1,7 +1,5 @@
 //! Joins an existing cluster: asks its members for the membership, which must include this member.
 
-use std::time::Duration;
-
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use stentor_proto::peerpb::peer_client::PeerClient;
@@ -15,9 +13,6 @@ use super::bootstrap::{Joined, several_members};
 use crate::dial::Dialer;
 use crate::integrity::Damage;
 use crate::settings::Settings;
-
-/// Maximum time to wait for the other members. When a cluster starts, most of them may not be running yet.
-pub(super) const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reason why a cluster could not be joined.
 #[derive(Debug, thiserror::Error)]
@@ -174,13 +169,14 @@ pub fn ensure_cluster<'a>(
 /// # Errors
 /// Returns [`JoinError::StillRunning`] if they are.
 pub fn ensure_no_majority<'a>(
+    settings: &'a Settings,
     urls: &'a [String],
     dialer: &'a Dialer,
     cluster_id: u64,
 ) -> BoxFuture<'a, Result<(), JoinError>> {
     Box::pin(async move {
-        let answers = join_all(urls.iter().map(|url| timeout(MEMBERS_TIMEOUT, ask(url, dialer)))).await;
-        let answers: Vec<_> = answers.into_iter().flatten().flatten().filter(|a| a.cluster_id == cluster_id).collect();
+        let answers = join_all(urls.iter().map(|url| ask(settings, url, dialer))).await;
+        let answers: Vec<_> = answers.into_iter().flatten().filter(|a| a.cluster_id == cluster_id).collect();
         let Some(newest) = answers.iter().max_by_key(|answer| changes(answer)) else { return Ok(()) };
         let voters = newest.members.iter().filter(|member| !member.is_learner);
         let running = voters.clone().filter(|voter| answers.iter().any(|answer| answer.member_id == voter.id));
@@ -212,7 +208,7 @@ pub(crate) fn is_described(settings: &Settings, member: &MemberRecord) -> bool {
 /// Asks all other members of `--initial-cluster` and returns the answers. Fails if there are only answers from etcd.
 async fn ask_all(settings: &Settings, dialer: &Dialer) -> Result<Vec<MembersResponse>, JoinError> {
     let others = settings.initial_cluster.iter().filter(|(name, _)| **name != settings.name);
-    let asked = others.flat_map(|(_, urls)| urls).map(async |url| match ask_in_time(url, dialer).await {
+    let asked = others.flat_map(|(_, urls)| urls).map(async |url| match ask_unless_etcd(settings, url, dialer).await {
         Ok(Ok(answer)) => Some(Ok(answer)),
         Ok(Err(error)) => {
             info!(%url, error = error.message(), "can't get the member list from another member");
@@ -227,25 +223,27 @@ async fn ask_all(settings: &Settings, dialer: &Dialer) -> Result<Vec<MembersResp
     results.into_iter().collect()
 }
 
-/// Asks one member, with a time limit. The outer error means that it is etcd.
-pub(super) async fn ask_in_time(
+/// Asks one member. The outer error means that it is etcd.
+pub(super) async fn ask_unless_etcd(
+    settings: &Settings,
     url: &Url,
     dialer: &Dialer,
 ) -> Result<Result<MembersResponse, tonic::Status>, JoinError> {
-    let Ok(answer) = timeout(MEMBERS_TIMEOUT, ask(url.as_str(), dialer)).await else {
-        return Ok(Err(tonic::Status::deadline_exceeded("no response in time")));
-    };
-    let was_connected = answer.as_ref().is_err_and(|error| error.code() != tonic::Code::Unavailable);
-    if was_connected && timeout(MEMBERS_TIMEOUT, dialer.is_etcd(url)).await.unwrap_or(false) {
+    let answer = ask(settings, url.as_str(), dialer).await;
+    let is_silent =
+        |error: &tonic::Status| matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded);
+    let was_connected = answer.as_ref().is_err_and(|error| !is_silent(error));
+    if was_connected && timeout(settings.first_answer_time(), dialer.is_etcd(url)).await.unwrap_or(false) {
         return Err(JoinError::Etcd(url.to_string()));
     }
     Ok(answer)
 }
 
-pub(super) async fn ask(url: &str, dialer: &Dialer) -> Result<MembersResponse, tonic::Status> {
-    let channel = dialer.channel(url)?;
-    let answer = PeerClient::new(channel).members(MembersRequest {}).await?;
-    Ok(answer.into_inner())
+/// Asks one member, with a time limit.
+pub(super) async fn ask(settings: &Settings, url: &str, dialer: &Dialer) -> Result<MembersResponse, tonic::Status> {
+    let mut client = PeerClient::new(dialer.channel(url, settings)?);
+    let answer = timeout(settings.first_answer_time(), client.members(MembersRequest {})).await;
+    Ok(answer.map_err(|_| tonic::Status::deadline_exceeded("no response in time"))??.into_inner())
 }
 
 pub(super) fn check_version(settings: &Settings, answer: &MembersResponse) -> Result<(), JoinError> {

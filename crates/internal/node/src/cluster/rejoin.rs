@@ -25,7 +25,7 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::bootstrap::{Joined, KeptLog, several_members};
-use super::join::{MEMBERS_TIMEOUT, ask, changes, is_described, is_own};
+use super::join::{ask, changes, is_described, is_own};
 use crate::dial::Dialer;
 use crate::settings::Settings;
 
@@ -195,7 +195,7 @@ impl Search<'_> {
 
     /// Asks one member for the membership, and then to rejoin. Returns `None` if it doesn't answer.
     async fn call(&self, url: &str) -> Option<(MembersResponse, Result<Joined, Failure>)> {
-        let answer = timeout(MEMBERS_TIMEOUT, ask(url, self.dialer)).await.ok()?.ok()?;
+        let answer = ask(self.settings, url, self.dialer).await.ok()?;
         let joined = match own_id(self.settings, self.remembered, &answer) {
             Ok(id) => {
                 let joined = timeout(self.settings.time_limit(), self.request(url, id, &answer)).await;
@@ -215,7 +215,7 @@ impl Search<'_> {
             return Ok(joined(of.members.clone(), kept.floor));
         }
         let sender = Sender { cluster_id: of.cluster_id, member_id, to: of.member_id, ..Sender::default() };
-        let mut client = PeerClient::new(self.dialer.channel(url)?);
+        let mut client = PeerClient::new(self.dialer.channel(url, self.settings)?);
         let answer = client.rejoin(RejoinRequest { sender: Some(sender) }).await?.into_inner();
         Ok(joined(answer.members, LogPosition { term: answer.floor_term, index: answer.floor_index }))
     }

@@ -7,6 +7,9 @@ use std::time::Duration;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::Sender;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
 
 use super::event::Event;
 use super::lineage::{self, Refusals};
@@ -39,6 +42,20 @@ impl LinkContext {
         let identity = &self.local.identity;
         let lineage = Some(lineage::describe(&self.local.view(), to));
         Sender { cluster_id: identity.cluster_id, member_id: identity.member_id, to, lineage }
+    }
+
+    /// Returns a channel to the member at `url`.
+    pub(super) fn channel(&self, url: &str) -> Result<Channel, Status> {
+        self.local.environment.dialer.channel(url, &self.local.settings)
+    }
+
+    /// Waits for the response to a call that opens a link.
+    pub(super) async fn in_time<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        let response = timeout(self.local.settings.first_answer_time(), call).await;
+        Ok(response.map_err(|_| Status::deadline_exceeded("no response in time"))??.into_inner())
     }
 
     /// Sends an event to the driver.

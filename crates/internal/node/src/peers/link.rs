@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use stentor_proto::peerpb::peer_client::PeerClient;
@@ -12,11 +11,12 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 use tracing::{info, warn};
 
 use super::context::{LinkContext, REMOVED};
 use super::event::Event;
+use crate::dial::KEEPALIVE;
 use crate::metrics::Outgoing;
 use crate::replication::Mark;
 
@@ -29,9 +29,6 @@ const MAX_WAITING_REQUESTS: usize = 4;
 /// Size in bytes at which a request takes no further messages.
 const REQUEST_BYTES: usize = 1 << 20;
 
-/// Maximum time for the other side to answer as a witness, and to accept the stream.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A link to one member; its task ends when this is dropped.
 pub(super) struct Link {
     remote: Arc<Remote>,
@@ -42,7 +39,9 @@ pub(super) struct Link {
 /// What a link and its task know about their member.
 struct Remote {
     urls: Vec<String>,
-    is_active: AtomicBool,
+    is_open: AtomicBool,
+    /// The member has stopped answering on the open stream, but may only be cut off for a moment.
+    is_silent: AtomicBool,
     unary: Mutex<UnaryChannel>,
     metrics: Outgoing,
 }
@@ -57,10 +56,10 @@ impl Link {
     pub(super) fn open(context: Arc<LinkContext>, to: u64, urls: Vec<String>) -> Link {
         let (queue, messages) = mpsc::channel(MAX_WAITING_MESSAGES);
         let url = urls.first().cloned().unwrap_or_default();
-        let channel = context.local.environment.dialer.channel(&url);
+        let channel = context.channel(&url);
         let unary = Mutex::new(UnaryChannel { url, channel });
         let metrics = context.local.metrics.network.outgoing(to);
-        let remote = Arc::new(Remote { urls, is_active: AtomicBool::new(false), unary, metrics });
+        let remote = Arc::new(Remote { urls, is_open: false.into(), is_silent: false.into(), unary, metrics });
         let task = LinkTask { remote: remote.clone(), context, to, messages };
         Link { remote, queue, _task: AbortOnDropHandle::new(tokio::spawn(task.run())) }
     }
@@ -81,14 +80,8 @@ impl Link {
     }
 
     pub(super) fn is_active(&self) -> bool {
-        self.remote.is_active.load(Ordering::Relaxed)
+        self.remote.is_open.load(Ordering::Relaxed) && !self.remote.is_silent.load(Ordering::Relaxed)
     }
-}
-
-/// Waits for the response to a call that opens a link.
-pub(super) async fn in_time<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
-    let response = timeout(ACCEPT_TIMEOUT, call).await.map_err(|_| Status::deadline_exceeded("no response in time"))?;
-    Ok(response?.into_inner())
 }
 
 struct LinkTask {
@@ -105,7 +98,7 @@ impl LinkTask {
             let url = self.remote.urls.get(failures % self.remote.urls.len().max(1)).cloned().unwrap_or_default();
             let error =
                 self.connect(&url).await.err().unwrap_or_else(|| Status::unavailable("closed by the other member"));
-            if self.remote.is_active.swap(false, Ordering::Relaxed) {
+            if self.remote.is_open.swap(false, Ordering::Relaxed) {
                 warn!(url, error = error.message(), "lost the connection to {}", self.context.local.name_of(self.to));
                 failures = 0;
             } else if failures == 0 {
@@ -135,7 +128,7 @@ impl LinkTask {
     async fn connect(&mut self, url: &str) -> Result<(), Status> {
         let context = self.context.clone();
         let to = self.to;
-        let mut witness = PeerClient::new(context.local.environment.dialer.channel(url)?);
+        let mut witness = PeerClient::new(context.channel(url)?);
         let mut doubts = context.doubts.subscribe();
         let mut logged = None;
         while let Some(objection) = context.consult(to, &mut witness).await? {
@@ -168,17 +161,27 @@ impl LinkTask {
         let mut told = self.context.sender(self.to);
         let gone = || Status::unavailable("the connection was closed");
         requests.try_send(MessagesRequest { sender: Some(told), ..MessagesRequest::default() }).map_err(|_| gone())?;
-        let mut ended = in_time(client.messages(ReceiverStream::new(outgoing))).await?;
-        self.remote.is_active.store(true, Ordering::Relaxed);
+        let mut ended = self.context.in_time(client.messages(ReceiverStream::new(outgoing))).await?;
+        self.remote.is_silent.store(false, Ordering::Relaxed);
+        self.remote.is_open.store(true, Ordering::Relaxed);
         if self.remote.unary.lock().url != url {
-            let channel = self.context.local.environment.dialer.channel(url);
+            let channel = self.context.channel(url);
             *self.remote.unary.lock() = UnaryChannel { url: url.to_owned(), channel };
         }
         // Scripts wait for these words of etcd.
         info!(peer = self.context.local.name_of(self.to), url, "established TCP streaming connection with remote peer");
+        let remote = self.remote.clone();
+        let patience = KEEPALIVE + self.context.local.settings.answer_time();
         let closing = async {
-            while ended.message().await?.is_some() {}
-            Ok(())
+            loop {
+                let sign_of_life = timeout(patience, ended.message()).await;
+                remote.is_silent.store(sign_of_life.is_err(), Ordering::Relaxed);
+                if let Ok(response) = sign_of_life
+                    && response?.is_none()
+                {
+                    return Ok(());
+                }
+            }
         };
         let sending = async {
             loop {

@@ -23,7 +23,6 @@ mod witnesses;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -48,9 +47,6 @@ use rejections::Rejections;
 
 use crate::effects::{Effect, Subscriber};
 use crate::node::Local;
-
-/// Maximum time for a member to return the addresses of another one.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The links to the other members.
 pub(crate) struct Peers {
@@ -142,7 +138,7 @@ impl Peers {
         let began = Instant::now();
         let known: Vec<u64> = self.links.lock().keys().copied().collect();
         // The members are asked in parallel, since some may be down and the new member doesn't wait long.
-        let ask = |other| timeout(LOOKUP_TIMEOUT, self.members(other));
+        let ask = |other| timeout(self.local.settings.answer_time(), self.members(other));
         let mut answers: FuturesUnordered<_> = known.into_iter().map(ask).collect();
         while !self.knows(id)
             && let Some(answer) = answers.next().await

@@ -69,7 +69,7 @@ async fn try_send(context: &LinkContext, to: u64, url: &str, mut message: Option
         // A copy would make this data the majority, right or wrong.
         return Err(Status::unavailable("the data of this member is disputed"));
     }
-    let channel = local.environment.dialer.bulk_channel(url)?;
+    let channel = local.environment.dialer.bulk_channel(url, &local.settings)?;
     let store = local.store.clone();
     let workers = local.environment.workers;
     let begun = workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION"))).await;

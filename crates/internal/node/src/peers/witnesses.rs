@@ -16,7 +16,6 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::link::in_time;
 use super::{Event, LinkContext, Peers};
 
 /// Maximum size in bytes of the entries that are read from the log at a time.
@@ -45,7 +44,7 @@ impl LinkContext {
         // answer, and make it look outdated.
         let (log, held) = self.ask(|answer| Event::Summary(witness, answer)).await?;
         let sender = Some(self.sender(witness));
-        let response = Box::new(in_time(client.witness(WitnessRequest { sender, log: Some(log) })).await?);
+        let response = Box::new(self.in_time(client.witness(WitnessRequest { sender, log: Some(log) })).await?);
         self.refusals.accepted(&self.local, witness);
         let leads = response.leader == Some(witness);
         let objection = response.is_outdated.then_some(Objection::WitnessOutdated);

@@ -9,7 +9,8 @@ use tokio::time::timeout;
 
 use super::Membership;
 
-/// Time after which a member that doesn't answer counts as unreachable.
+/// Time after which a member that doesn't answer is shown as unreachable. It is fixed, since the result is only
+/// displayed, and the caller has a short deadline of its own.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
 /// State of a member of the cluster.
