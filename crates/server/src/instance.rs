@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use stentor_node::{Environment, StartError, Storage};
-use stentor_transport::{Listener, Server};
+use stentor_transport::{App, Listener, Server};
 use tokio_util::sync::CancellationToken;
 
 use crate::audit::AuditLog;
@@ -16,6 +16,9 @@ const CLIENTS_STOP_TIME: Duration = Duration::from_millis(800);
 
 /// Maximum time for the calls of other members to finish during a shutdown.
 const MEMBERS_STOP_TIME: Duration = Duration::from_millis(200);
+
+/// Makes a server accept the connections of other members, for a member that is still starting.
+pub type ServePeers = Box<dyn Fn(&Server, &App) + Send + Sync>;
 
 /// A running member. Dropping it stops the member and aborts its connections.
 ///

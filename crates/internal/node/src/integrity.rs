@@ -22,7 +22,7 @@ use crate::metrics::CorruptionMetrics;
 use crate::proposals::Halt;
 use crate::wait::{until, until_found};
 
-/// A defect in this member's data. A restart doesn't help: the member must [`rejoin`](crate::rejoin) its cluster
+/// A defect in this member's data. Unless it passes, the member must [`rejoin`](crate::Rejoin) its cluster
 /// without this data.
 ///
 /// The messages give no advice, since that depends on the cluster and on where the data is stored.
@@ -41,7 +41,7 @@ pub enum Damage {
     /// There is a log, but the store is missing or empty.
     #[error("the store is missing or empty, although this member has a log")]
     StoreMissing,
-    /// The store was damaged, and no member has sent another in [time](crate::Settings::store_patience).
+    /// The store was damaged, and no member has sent another in [time](crate::Settings::repair_patience).
     #[error("no other member can replace the damaged store, so it is checked again")]
     Unreplaced,
     /// The store had a log, which is missing now.
@@ -193,9 +193,9 @@ fn log(verdict: Verdict) {
         Verdict::Outdated(Loss { witness, index }) => error!(
             witness = ids(&[witness]),
             lost_entry = index,
-            help = "start the members that are down. If they are lost for good, see `The majority is lost` in \
-                    docs/guides/recovery.md",
-            "this member has an older copy of its data: it catches up once the others have a leader, or all voters run"
+            help = "start the members that are down, even with empty disks, and read their logs. If that doesn't help, \
+                    see `Other failures` in docs/guides/recovery.md",
+            "this member has an older copy of its data: it catches up once the others have a leader, or all voters answer"
         ),
         Verdict::Damaged(damage) => error!(error = %damage, "the data of this member is damaged: it stops serving"),
     }

@@ -64,8 +64,8 @@ pub use auth::{Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenErro
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
 pub use backpressure::{Backlog, Backpressure, Blame, Delivery, TICK};
 pub use cluster::{
-    BEFORE_FIRST, JoinError, Joined, KeptLog, RejoinError, Remembered, RestoredError, begin_restored, create_or_join,
-    ensure_cluster, ensure_new, ensure_no_majority, join, rejoin, without_data,
+    BEFORE_FIRST, JoinError, Joined, KeptLog, Rejoin, RejoinError, Remembered, RestoredError, begin_restored,
+    create_or_join, ensure_cluster, ensure_new, ensure_no_majority, join, without_data,
 };
 pub use corruption::InitialCheckError;
 pub use dial::{DialFuture, Dialer, PeerIo, Target};

@@ -133,9 +133,9 @@ impl Settings {
         self.answer_time() / 2
     }
 
-    /// Returns the time after which a member checks its damaged store again, if no other member can replace it. The
-    /// storage of all members may have failed for a moment.
-    pub fn store_patience(&self) -> Duration {
+    /// Returns the time after which a member reads its damaged files again, if the others can't replace them. The
+    /// storage of several members may have failed for a moment.
+    pub fn repair_patience(&self) -> Duration {
         10 * self.election_timeout
     }
 }

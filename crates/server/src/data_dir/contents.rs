@@ -59,7 +59,12 @@ impl Contents {
     /// Returns whether nothing of a member exists. Only then may a cluster be created or joined.
     pub(crate) fn is_new(&self) -> bool {
         let is_unnamed = self.member == Found::Missing || self.member == Found::Valid(MemberFile::default());
-        is_unnamed && !(self.has_store || self.has_log || self.has_snapshot || self.is_half_moved)
+        is_unnamed && self.is_empty()
+    }
+
+    /// Returns whether there is no file that could hold a write.
+    pub(crate) fn is_empty(&self) -> bool {
+        !(self.has_store || self.has_log || self.has_snapshot || self.is_half_moved)
     }
 
     /// Returns whether `stentorctl snapshot restore` has prepared the directory, and no server has used it since.

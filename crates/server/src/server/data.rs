@@ -6,7 +6,8 @@ use stentor_mvcc::engine::Engine;
 use stentor_node::{Damage, Dialer, Disks, Joined, Node, Remembered, StartError, Storage};
 use tonic::async_trait;
 
-use super::{Failure, Host};
+use super::Failure;
+use super::wait::Wait;
 use crate::config::Config;
 
 /// The data of a member during one run.
@@ -23,13 +24,7 @@ pub(super) trait Data: Send + Sync {
 
     /// Waits until the cluster lets this member rejoin, and only then gives up the damaged data, unless it keeps its
     /// log. Returns `None` if the data should be checked again instead. Cancel safe.
-    async fn rejoin(
-        &mut self,
-        config: &Config,
-        dialer: &Dialer,
-        host: &Host,
-        damage: &Failure,
-    ) -> Result<Option<Joined>, Failure>;
+    async fn rejoin(&mut self, wait: Wait<'_>) -> Result<Option<Joined>, Failure>;
 
     /// Opens the cache of a member on a journal, after giving up the present one if it `is_damaged`. Cancel safe.
     async fn open_cache(&mut self, config: &Config, is_damaged: bool) -> Result<Storage, Failure>;
@@ -81,13 +76,15 @@ pub(super) struct Memory<'a> {
     disks: Disks,
     /// What the store said about its member before the run.
     remembered: Option<Remembered>,
+    /// True if damage was found in the store, so that all of it is read before it is used again.
+    doubts_store: bool,
     /// May replace parts of the storage.
     adapt: &'a (dyn Fn(Storage) -> Storage + Sync),
 }
 
 impl<'a> Memory<'a> {
     pub(super) fn new(disks: Disks, adapt: &'a (dyn Fn(Storage) -> Storage + Sync)) -> Memory<'a> {
-        Memory { remembered: disks.remembered(), disks, adapt }
+        Memory { remembered: disks.remembered(), doubts_store: false, disks, adapt }
     }
 }
 
@@ -102,6 +99,9 @@ impl Data for Memory<'_> {
     async fn open(&mut self, config: &Config, _: &Dialer, _: bool) -> Result<Opened, Failure> {
         let is_unclaimed = self.is_new(config)?;
         let storage = (self.adapt)(self.disks.storage()?);
+        if self.doubts_store {
+            stentor_mvcc::verify(&*storage.engine).map_err(StartError::from)?;
+        }
         Ok(Opened { storage, is_unclaimed, awaits_repair: false })
     }
 
@@ -116,13 +116,12 @@ impl Data for Memory<'_> {
         Ok((self.adapt)(self.disks.storage()?))
     }
 
-    async fn rejoin(
-        &mut self,
-        config: &Config,
-        dialer: &Dialer,
-        _: &Host,
-        damage: &Failure,
-    ) -> Result<Option<Joined>, Failure> {
+    async fn rejoin(&mut self, wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
+        let Wait { config, damage, .. } = wait;
+        self.doubts_store |= damage.spares_log();
+        if matches!(damage.finding(), Some(Damage::Unreplaced)) {
+            return Ok(None);
+        }
         if !config.auto_repair {
             return Err(
                 damage.unrepaired("to get the data from the other members, start this one without --auto-repair=false")
@@ -132,11 +131,12 @@ impl Data for Memory<'_> {
         let is_foreign = matches!(damage, Failure::Member(StartError::Damaged(Damage::LogOfAnother)));
         let mut remembered = self.remembered.clone().filter(|_| !is_foreign).unwrap_or_default();
         remembered.log = remembered.log.filter(|_| damage.spares_log());
-        let joined = stentor_node::rejoin(&config.node, dialer, &remembered).await;
+        let is_empty = self.is_new(config)? && self.disks.storage()?.log.list()?.is_empty();
+        let joined = wait.until_admitted(&remembered, &|| is_empty).await?;
         let joined = joined.map_err(|cause| damage.unrepaired(format!("this member can't be repaired: {cause}")))?;
-        if joined.kept_log.is_none() {
+        if joined.as_ref().is_some_and(|joined| joined.kept_log.is_none()) {
             self.disks.clear();
         }
-        Ok(Some(joined))
+        Ok(joined)
     }
 }

@@ -11,7 +11,8 @@ use tonic::async_trait;
 use tracing::{error, warn};
 
 use super::data::{Data, Opened};
-use super::{Failure, Host, repair};
+use super::wait::Wait;
+use super::{Failure, repair};
 use crate::config::Config;
 use crate::data_dir::{self, Cache, Contents, DataDir, DataDirError, Ownership};
 
@@ -54,16 +55,10 @@ impl Data for Directory {
         Ok(directory.open_log(engine, config.node.cache_bytes)?)
     }
 
-    async fn rejoin(
-        &mut self,
-        config: &Config,
-        dialer: &Dialer,
-        host: &Host,
-        damage: &Failure,
-    ) -> Result<Option<Joined>, Failure> {
+    async fn rejoin(&mut self, wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
         // The repair locks the directory itself, which fails while this lock exists.
         self.of_raft = None;
-        repair::rejoin(config, dialer, host, damage).await
+        repair::rejoin(wait).await
     }
 
     async fn open_cache(&mut self, config: &Config, is_damaged: bool) -> Result<Storage, Failure> {

@@ -159,6 +159,23 @@ impl Failure {
         }
     }
 
+    /// Returns the damage that the member has found, unless it is in the layout of the directory.
+    pub(super) fn finding(&self) -> Option<Damage> {
+        match self {
+            Failure::Member(StartError::Damaged(damage)) | Failure::Join(JoinError::Damaged(damage)) => {
+                Some(damage.clone())
+            }
+            Failure::Damaged(halt) => halt.damage(),
+            _ => None,
+        }
+    }
+
+    /// Returns true if this damage was read from the disk, which may have failed only for a moment. What other members
+    /// have proved stays true, and a start without them would overlook it.
+    pub(super) fn may_pass(&self) -> bool {
+        !matches!(self.finding(), Some(Damage::Empty | Damage::Diverged { .. } | Damage::Conflict { .. }))
+    }
+
     /// Returns true if this damage gives no reason to distrust the log.
     pub(super) fn spares_log(&self) -> bool {
         let is_of_store = |damage: &Damage| match damage {
@@ -170,9 +187,7 @@ impl Failure {
             #[cfg(feature = "rocksdb")]
             Failure::DataDir(error) => error.is_of_store(),
             Failure::Check(InitialCheckError::Store(_)) => true,
-            Failure::Member(StartError::Damaged(damage)) => is_of_store(damage),
-            Failure::Damaged(halt) => halt.damage().as_ref().is_some_and(is_of_store),
-            _ => false,
+            _ => self.finding().as_ref().is_some_and(is_of_store),
         }
     }
 

@@ -3,18 +3,15 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::Router;
 use stentor_node::{Dialer, Joined};
-use stentor_transport::{App, ConnectionLimit, Port, Server};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::{error, warn};
 
-use super::sockets::{self, Bound, attach, bind_peers};
-use super::standby::{STOP_TIME, refuse_all};
-use super::{Failure, Host, Lifecycle, tls};
+use super::sockets::{self, Bound, bind_peers};
+use super::standby::Standby;
+use super::{Failure, Host, Lifecycle};
 use crate::config::{Config, InitialClusterState};
 use crate::metrics::Metrics;
 use crate::snapshots;
@@ -66,21 +63,13 @@ async fn wait_for_others(
         true => stentor_node::without_data(&config.node),
         false => Status::unavailable("this member has no data, but may have scheduled snapshots: see its log"),
     };
-    let server = Server::new(config.peer_transport(), metrics.transport.clone(), CancellationToken::new());
-    let limit = ConnectionLimit::new(Port::Members, sockets::connections(config)?.members, &metrics.transport);
-    attach(
-        &server,
-        peers,
-        &limit,
-        &App::new(refuse_all(answer), Router::new()),
-        tls::for_peers(config, host)?.as_ref(),
-    )?;
+    let standby = Standby::for_members(config, host, metrics, answer, peers)?;
     let joined = tokio::select! {
         biased;
         joined = stentor_node::create_or_join(&config.node, dialer, may_create) => joined,
         never = report_waiting(config, host) => match never {},
     };
-    server.shutdown(STOP_TIME).await;
+    standby.stop().await;
     Ok(joined?)
 }
 

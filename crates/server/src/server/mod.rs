@@ -18,6 +18,7 @@ mod standby;
 mod start;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
+mod wait;
 
 use std::fmt;
 use std::future::ready;
@@ -44,6 +45,7 @@ use self::data::Memory;
 pub(crate) use self::error::Failure;
 pub use self::error::{Error, ErrorKind};
 use crate::config::Config;
+use crate::instance::ServePeers;
 use crate::relay;
 
 /// The endpoint that clients in this process show in their errors. It is never resolved.
@@ -93,6 +95,8 @@ pub(crate) struct Host {
     port: MemoryPort,
     /// A socket that the program has bound for other members. Later runs bind its address again.
     peer_listener: Mutex<Option<TcpListener>>,
+    /// Serves other members on listeners that are no sockets, while the member has no data.
+    serve_peers: Option<ServePeers>,
     client_urls: Mutex<Vec<String>>,
     node: Arc<Mutex<Weak<Node>>>,
     reopen_audit_log: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,

@@ -1,6 +1,5 @@
 //! Replaces the damaged data of a member, or says what its operator can do. See docs/design/integrity.md.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,12 +8,10 @@ use stentor_node::{Damage, Dialer, JoinError, Joined, KeptLog, RejoinError, Reme
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-use super::sockets::{ClientSockets, bind};
-use super::standby::{REPAIRING, Standby};
-use super::{Failure, Host, Lifecycle};
+use super::Failure;
+use super::wait::Wait;
 use crate::config::{Config, InitialClusterState};
 use crate::data_dir::{DataDir, DataDirError, Ownership, quoted};
-use crate::metrics::Metrics;
 
 /// Number of folders of earlier repairs at which no further one is made. A disk that keeps damaging data needs a human.
 const MAX_REPAIRS: usize = 3;
@@ -25,24 +22,29 @@ pub(super) const CLOSE_TIME: Duration = Duration::from_secs(30);
 /// Delay before checking again whether they have.
 pub(super) const CLOSE_PAUSE: Duration = Duration::from_millis(20);
 
+/// The step that can do no harm, with which all advice begins.
+const HARMLESS: &str = "First check that --data-dir and --wal-dir are correct and mounted, and start the member again, \
+                        since a disk may fail only for a moment";
+
 /// Reason why damaged data stays in place, with advice.
 #[derive(Debug, thiserror::Error)]
 enum Unrepaired {
     #[error(
-        "no other member is known, and no file was moved. First check that --data-dir and --wal-dir are correct and \
-         mounted. If this member belongs to a cluster, start it with the other members in --initial-cluster, and it \
+        "no other member is known, and no file was moved. {HARMLESS}. \
+         If this member belongs to a cluster, start it with the other members in --initial-cluster, and it \
          repairs itself. For a single node, either restore a backup into a new directory (`stentorctl snapshot restore \
          FILE --data-dir DIR`), or keep what is readable and accept the loss of the rest: `{salvage}`"
     )]
     Alone { salvage: String },
     #[error(
-        "--force-new-cluster needs intact data, and no file was moved. If most other members are intact, start this one \
+        "--force-new-cluster needs intact data, and no file was moved. {HARMLESS}. \
+         If most other members are intact, start this one \
          without the flag, and it repairs itself. Otherwise use the flag on an intact member. If there is none, restore \
          a backup, or keep what is readable here: `{salvage}`"
     )]
     Forced { salvage: String },
     #[error(
-        "no file was moved. First check that --data-dir and --wal-dir are correct and mounted. To get the data from the \
+        "no file was moved. {HARMLESS}. To get the data from the \
          other members, start this one without --auto-repair=false"
     )]
     TurnedOff,
@@ -53,7 +55,8 @@ enum Unrepaired {
     )]
     TooOften { oldest: PathBuf },
     #[error(
-        "{cause}, and no file was moved. If another member is intact, stop all members, start that one once with \
+        "{cause}, and no file was moved. {HARMLESS}. \
+         If the damage stays and another member is intact, stop all members, start that one once with \
          --force-new-cluster, and add the others to it as new members, with new data directories. Otherwise restore a \
          backup, or keep what is readable here: `{salvage}`"
     )]
@@ -71,19 +74,15 @@ enum Unrepaired {
 }
 
 /// Waits until the cluster lets this member rejoin, and then moves its files aside, unless it keeps its log. Returns
-/// `None` if nobody can replace a damaged store.
+/// `None` if the files should be read again instead.
 ///
 /// # Errors
 /// Returns [`Failure::Unrepaired`] if the operator must decide.
-pub(super) async fn rejoin(
-    config: &Config,
-    dialer: &Dialer,
-    host: &Host,
-    damage: &Failure,
-) -> Result<Option<Joined>, Failure> {
+pub(super) async fn rejoin(wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
+    let Wait { config, dialer, damage, .. } = wait;
     let directory = lock_when_closed(config).await?;
     // No member could replace the store. The storage of all of them may have failed for a moment, so read it again.
-    if matches!(damage, Failure::Damaged(halt) if matches!(halt.damage(), Some(Damage::Unreplaced))) {
+    if matches!(damage.finding(), Some(Damage::Unreplaced)) {
         return Ok(None);
     }
     let member = directory.ownership()?;
@@ -100,25 +99,13 @@ pub(super) async fn rejoin(
         // Otherwise a start at which no other member answers would take this member for a new one.
         directory.note_damage(damage)?;
     }
-    // The wait below may take any time, and a supervisor would end it if its probes got no answer.
-    let metrics = Metrics::new(config.metrics);
-    metrics.node.corruption.damaged.set(1);
-    let clients = ClientSockets::bind(config).await?;
-    let metrics_only = bind(&config.listen_metrics_urls).await?;
-    let standby = Standby::start(config, &metrics, REPAIRING, &damage.to_string(), clients, metrics_only)?;
 
     // Ask before moving any file. If no majority is intact, this damaged copy may be the best one that is left. The log
     // also holds this member's votes and acknowledgements, which Raft needs on stable storage (figure 2 of its paper).
     // They may be forgotten only once the others have committed a floor without this member.
-    let joined = tokio::select! {
-        joined = stentor_node::rejoin(&config.node, dialer, &remembered) => joined,
-        never = explain_delay(config, host) => match never {},
-        () = sleep(config.node.store_patience()), if remembered.log.is_some() => {
-            standby.stop().await;
-            return Ok(None);
-        }
-    };
-    let joined = joined.map_err(|cause| damage.unrepaired(refusal(config, cause)))?;
+    let is_empty = || directory.contents().is_ok_and(|contents| contents.is_empty());
+    let joined = wait.until_admitted(&remembered, &is_empty).await?;
+    let Some(joined) = joined.map_err(|cause| damage.unrepaired(refusal(config, cause)))? else { return Ok(None) };
     if let Some(missing_bytes) = directory.missing_space() {
         warn!(
             missing_bytes,
@@ -133,8 +120,6 @@ pub(super) async fn rejoin(
         warn!(folder = %folder.display(), "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \
              too, it may have writes that the cluster lacks");
     }
-    // The next attempt binds the same addresses.
-    standby.stop().await;
     info!("starting again, to receive the data");
     Ok(Some(joined))
 }
@@ -201,18 +186,6 @@ fn remembered(member: Ownership, damage: &Failure) -> Remembered {
         member_id: Some(member.id.0),
         peer_urls: member.others,
     }
-}
-
-/// Tells the operator and systemd if the other members don't answer soon.
-async fn explain_delay(config: &Config, host: &Host) -> Infallible {
-    sleep(config.wait_cluster_ready_timeout).await;
-    host.state.send_replace(Lifecycle::Waiting);
-    warn!(
-        help = "start the other members. If most of them are lost or damaged too, see `The majority is lost` in \
-                docs/guides/recovery.md. Don't delete any data directory before the cluster works again",
-        "the repair needs intact members: until they answer, no file is moved"
-    );
-    std::future::pending().await
 }
 
 /// Returns the command that keeps what is readable in this member's directories.

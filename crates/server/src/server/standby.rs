@@ -14,13 +14,13 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use super::sockets::{self, Bound, ClientSockets, attach};
-use super::{Failure, tls};
+use super::{Failure, Host, tls};
 use crate::config::Config;
 use crate::http::{self, Probe};
 use crate::metrics::Metrics;
 
 /// Maximum time for health checks to finish when the member takes over.
-pub(super) const STOP_TIME: Duration = Duration::from_millis(100);
+const STOP_TIME: Duration = Duration::from_millis(100);
 
 /// State of a member that has lost its data.
 pub(super) const REPAIRING: &str = "this member is being repaired";
@@ -63,6 +63,22 @@ impl Standby {
         Ok(Standby(server))
     }
 
+    /// Gives this answer to all calls of other members.
+    pub(super) fn for_members(
+        config: &Config,
+        host: &Host,
+        metrics: &Metrics,
+        answer: Status,
+        peers: Vec<Bound>,
+    ) -> Result<Standby, Failure> {
+        let app = App::new(refuse_all(answer), Router::new());
+        let server = Server::new(config.peer_transport(), metrics.transport.clone(), CancellationToken::new());
+        let limit = ConnectionLimit::new(Port::Members, sockets::connections(config)?.members, &metrics.transport);
+        attach(&server, peers, &limit, &app, tls::for_peers(config, host)?.as_ref())?;
+        host.serve_peers.iter().for_each(|serve| serve(&server, &app));
+        Ok(Standby(server))
+    }
+
     /// Closes the sockets.
     pub(super) async fn stop(self) {
         self.0.shutdown(STOP_TIME).await;
@@ -70,7 +86,7 @@ impl Standby {
 }
 
 /// Returns services that answer every call with this status.
-pub(super) fn refuse_all(status: Status) -> Routes {
+fn refuse_all(status: Status) -> Routes {
     let refuse = move || std::future::ready(status.clone().into_http::<Body>());
     Routes::from(Router::new().route("/{service}/{method}", any(refuse)))
 }

@@ -6,20 +6,25 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, Either};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_node::{Damage, Disks, Environment, Joined, StartError, Storage};
+use tokio::time::Instant;
 
 use super::data::{Data, Memory, Opened};
 use super::introduce::introduce;
 use super::sockets::{self, Bound, ClientSockets, bind, bind_peers};
 use super::standby::{NO_DATA, NO_JOURNAL, REPAIRING, Standby};
 use super::tls::{self, Acceptor};
+use super::wait::{Wait, explain_delay};
 use super::{Error, Failure, Host, journal};
 use crate::audit::AuditLog;
 use crate::config::{Config, InitialClusterState, JournalConfig};
 use crate::descriptors::Connections;
-use crate::instance::Instance;
+use crate::instance::{Instance, ServePeers};
 use crate::member::Origin;
 use crate::metrics::Metrics;
 use crate::relay;
+
+/// Factor by which the wait for a repair exceeds the last check of the files, which takes minutes for a large store.
+const WAIT_PER_CHECK: u32 = 10;
 
 /// A member that has started, and the sockets that it doesn't serve yet.
 pub(super) struct Started {
@@ -47,10 +52,25 @@ impl Instance {
         damage: Option<Damage>,
         adapt: &'a (dyn Fn(Storage) -> Storage + Sync),
     ) -> BoxFuture<'a, Result<Instance, Error>> {
+        Instance::start_answering(disks, config, environment, damage, adapt, None)
+    }
+
+    /// Like [`Instance::start`]. A member that waits without data also answers the others, through `serve_peers`.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the member can't be started.
+    pub fn start_answering<'a>(
+        disks: &'a Disks,
+        config: &'a Config,
+        environment: Environment,
+        damage: Option<Damage>,
+        adapt: &'a (dyn Fn(Storage) -> Storage + Sync),
+        serve_peers: Option<ServePeers>,
+    ) -> BoxFuture<'a, Result<Instance, Error>> {
         Box::pin(async move {
             let mut config = config.clone();
             let mut data = Memory::new(disks.clone(), adapt);
-            let host = Host::default();
+            let host = Host { serve_peers, ..Host::default() };
             config.clear_listen_urls();
             let damage = damage.map(|damage| StartError::Damaged(damage).into());
             Ok(start(&mut config, &mut data, environment, &host, damage).await?.instance)
@@ -83,28 +103,48 @@ pub(super) async fn start(
     if let Some(dialer) = tls::dialer(config)? {
         environment.dialer = dialer;
     }
-    let mut damage = match damage {
+    let damage = match damage {
         Some(damage) => damage,
         None => match attempt(config, data, &environment, host, None).await {
             Err(failure) if failure.is_damage() => failure,
             started => return started,
         },
     };
+    let delay = explain_delay(config.wait_cluster_ready_timeout, host);
+    tokio::select! {
+        biased;
+        started = repair(config, data, &environment, host, damage) => started,
+        never = delay => match never {},
+    }
+}
+
+/// Starts a member once its data is replaced, or its damage has passed.
+async fn repair(
+    config: &mut Config,
+    data: &mut dyn Data,
+    environment: &Environment,
+    host: &Host,
+    mut damage: Failure,
+) -> Result<Started, Failure> {
+    let mut patience = config.node.repair_patience();
     loop {
-        let joined = match data.rejoin(config, &environment.dialer, host, &damage).await {
-            // Another repair would fail in the same way.
-            Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
-            joined => joined?,
-        };
+        let joined =
+            match data.rejoin(Wait { config, dialer: &environment.dialer, host, damage: &damage, patience }).await {
+                // Another repair would fail in the same way.
+                Err(failure) if failure.is_damage() => return Err(damage.unrepaired(failure)),
+                joined => joined?,
+            };
         // Without a repair, the data is only checked again. Damage right after a repair ends this run, unless it calls
         // for a larger repair.
         let is_check = joined.is_none();
-        match attempt(config, data, &environment, host, joined).await {
+        let begun = Instant::now();
+        match attempt(config, data, environment, host, joined).await {
             Err(failure) if failure.is_damage() && is_check => damage = failure,
             // The log that was to be kept is damaged too.
             Err(failure) if failure.is_damage() && damage.spares_log() && !failure.spares_log() => damage = failure,
             started => return started,
         }
+        patience = config.node.repair_patience().max(begun.elapsed() * WAIT_PER_CHECK);
     }
 }
 

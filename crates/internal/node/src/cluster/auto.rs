@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::bootstrap::{BEFORE_FIRST, Joined, several_members};
 use super::join::{JoinError, ask_unless_etcd, changes, check, check_version, had_data, is_own};
-use super::rejoin::{LOG_INTERVAL, RejoinError, Remembered, rejoin};
+use super::rejoin::{LOG_INTERVAL, Rejoin, RejoinError, Remembered, lost_data};
 use crate::dial::Dialer;
 use crate::integrity::Damage;
 use crate::settings::Settings;
@@ -27,6 +27,11 @@ pub fn without_data(settings: &Settings) -> Status {
 /// The ids show who has answered, since an outdated address may lead to another member or cluster.
 fn no_data(cluster_id: u64, member_id: u64) -> String {
     format!("stentor: member {member_id:x} of cluster {cluster_id:x} has no data yet")
+}
+
+/// Returns whether `status` is the answer of the member with these ids, and says that it has neither a store nor a log.
+pub(crate) fn says_empty(status: &Status, cluster_id: u64, member_id: u64) -> bool {
+    [no_data, lost_data].iter().any(|text| status.message() == text(cluster_id, member_id))
 }
 
 /// Waits until it is certain whether the cluster of a member without data exists. Returns the cluster that has admitted
@@ -136,7 +141,7 @@ async fn enter(
         return Err(JoinError::Damaged(Damage::Empty));
     }
     // The member is probably just late. But it may have voted before the others learned that it runs, so it needs a floor.
-    match rejoin(settings, dialer, &Remembered::default()).await {
+    match Rejoin::new(settings, dialer, &Remembered::default()).finish().await {
         // Every majority includes the other voter, which therefore has all that was committed.
         Err(RejoinError::TooFewVoters { .. }) => check(settings, answer).map(Ok),
         joined => Ok(joined.map(|joined| Joined { is_repair: false, ..joined })),

@@ -26,7 +26,7 @@ pub struct Joined {
     pub member_id: u64,
     /// Members of the cluster, including this one.
     pub members: Vec<MemberRecord>,
-    /// If the member has [rejoined](crate::rejoin), the entry that it must have before it votes. Otherwise the default.
+    /// If the member has [rejoined](crate::Rejoin), the entry that it must have before it votes. Otherwise the default.
     pub floor: LogPosition,
     /// True if the member is known to have lost data.
     pub is_repair: bool,

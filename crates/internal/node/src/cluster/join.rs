@@ -42,7 +42,7 @@ pub enum JoinError {
          same URLs as in --initial-advertise-peer-urls"
     )]
     NotAdded(String),
-    /// This member has been part of the cluster before, but its data is missing. It must [`rejoin`](crate::rejoin).
+    /// This member has been part of the cluster before, but its data is missing. It must [`rejoin`](crate::Rejoin).
     #[error(transparent)]
     Damaged(Damage),
     /// The cluster needs a newer program.

@@ -11,6 +11,7 @@ mod rejoin;
 use stentor_raft::Membership;
 use stentor_state::Members;
 
+pub(crate) use self::auto::says_empty;
 pub use self::auto::{create_or_join, without_data};
 pub use self::bootstrap::{BEFORE_FIRST, Joined, KeptLog, RestoredError, begin_restored};
 pub(crate) use self::bootstrap::{begin, floor, own};
@@ -19,7 +20,7 @@ pub use self::join::{JoinError, ensure_cluster, ensure_new, ensure_no_majority, 
 pub(crate) use self::join::{has_started, is_described};
 pub(crate) use self::lineage::{awaited_lineage, fork_if_needed, new_lineage_id};
 pub(crate) use self::reconfiguration::{change_of, may_add, may_promote, may_remove};
-pub use self::rejoin::{RejoinError, Remembered, rejoin};
+pub use self::rejoin::{Rejoin, RejoinError, Remembered};
 
 /// Returns the voters and learners recorded in the store.
 pub(crate) fn membership(members: &Members) -> Membership {

@@ -98,54 +98,27 @@ pub enum RejoinError {
     OtherLineage,
 }
 
-/// Asks the leader to let this member return without its data. Waits for as long as the other members have no leader,
-/// or can't be reached. Cancel safe.
+/// Asks the leader to let this member return without its data.
 ///
-/// The member must have stopped, and its data must stay in place until this returns. Then set the data aside, and pass
+/// The member must have stopped, and its data must stay in place until it is admitted. Then set the data aside, and pass
 /// the result to [`Node::start`](crate::Node::start) with empty storage.
 ///
 /// A member that [keeps its log](Joined::kept_log) has forgotten no promise, so the answer of any other member is enough.
 /// Start it with that log and an empty store in memory, and keep the damaged store until another one is adopted.
-///
-/// # Errors
-/// Returns a [`RejoinError`] if waiting doesn't help.
-pub fn rejoin<'a>(
+pub struct Rejoin<'a> {
     settings: &'a Settings,
     dialer: &'a Dialer,
     remembered: &'a Remembered,
-) -> BoxFuture<'a, Result<Joined, RejoinError>> {
-    Box::pin(async move {
-        let initial = settings.initial_cluster.values().flatten().map(ToString::to_string);
-        let urls = initial.chain(remembered.peer_urls.iter().cloned()).collect();
-        let mut search = Search { settings, dialer, remembered, urls };
-        search.urls.retain(|url| !is_advertised(settings, url));
-        if search.urls.is_empty() {
-            return Err(RejoinError::Alone);
-        }
-        let mut next_line = Instant::now();
-        let mut last_hope = Instant::now();
-        loop {
-            match search.attempt().await {
-                Ok(joined) if joined.kept_log.is_some() => return Ok(joined),
-                Ok(joined) => {
-                    info!(floor = joined.floor.index, "the leader lets this member rejoin the cluster");
-                    return Ok(joined);
-                }
-                Err(Failure::Refused(error)) if last_hope.elapsed() >= settings.election_timeout * REFUSAL_TIMEOUTS => {
-                    return Err(error);
-                }
-                Err(Failure::Refused(_)) => {}
-                Err(Failure::Unavailable(reason)) => {
-                    last_hope = Instant::now();
-                    if last_hope >= next_line {
-                        next_line = last_hope + LOG_INTERVAL;
-                        warn!(reason, "can't rejoin the cluster yet: waiting for a majority of intact members");
-                    }
-                }
-            }
-            sleep(settings.election_timeout / 4).await;
-        }
-    })
+    /// Peer URLs of the other members, including any learned from their answers.
+    urls: BTreeSet<String>,
+    /// Ids of the cluster and of this member, once an answer has shown them.
+    ids: Option<(u64, u64)>,
+    next_line: Instant,
+}
+
+/// Unlike a member that has no data yet, one that says this lets nobody create a cluster.
+pub(super) fn lost_data(cluster_id: u64, member_id: u64) -> String {
+    format!("stentor: member {member_id:x} of cluster {cluster_id:x} has lost all its data")
 }
 
 fn is_advertised(settings: &Settings, url: &str) -> bool {
@@ -158,16 +131,61 @@ enum Failure {
     Unavailable(String),
 }
 
-/// The search for the leader.
-struct Search<'a> {
-    settings: &'a Settings,
-    dialer: &'a Dialer,
-    remembered: &'a Remembered,
-    /// Peer URLs of the other members, including any learned from their answers.
-    urls: BTreeSet<String>,
-}
+impl<'a> Rejoin<'a> {
+    /// Prepares the search for the leader.
+    pub fn new(settings: &'a Settings, dialer: &'a Dialer, remembered: &'a Remembered) -> Rejoin<'a> {
+        let initial = settings.initial_cluster.values().flatten().map(ToString::to_string);
+        let urls = initial.chain(remembered.peer_urls.iter().cloned()).filter(|url| !is_advertised(settings, url));
+        Rejoin { settings, dialer, remembered, urls: urls.collect(), ids: None, next_line: Instant::now() }
+    }
 
-impl Search<'_> {
+    /// Asks the other members. Returns `None` after a pause if they have no leader, or can't be reached. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns a [`RejoinError`] if asking again doesn't help.
+    pub fn ask(&mut self) -> BoxFuture<'_, Result<Option<Joined>, RejoinError>> {
+        Box::pin(async move {
+            if self.urls.is_empty() {
+                return Err(RejoinError::Alone);
+            }
+            let pause = self.settings.election_timeout / 4;
+            let final_at = Instant::now() + self.settings.election_timeout * REFUSAL_TIMEOUTS;
+            let reason = loop {
+                match self.attempt().await {
+                    Ok(joined) if joined.kept_log.is_some() => return Ok(Some(joined)),
+                    Ok(joined) => {
+                        info!(floor = joined.floor.index, "the leader lets this member rejoin the cluster");
+                        return Ok(Some(joined));
+                    }
+                    Err(Failure::Refused(error)) if Instant::now() >= final_at => return Err(error),
+                    Err(Failure::Refused(_)) => sleep(pause).await,
+                    Err(Failure::Unavailable(reason)) => break reason,
+                }
+            };
+            if Instant::now() >= self.next_line {
+                self.next_line = Instant::now() + LOG_INTERVAL;
+                warn!(reason, "can't rejoin the cluster yet: waiting for a majority of intact members");
+            }
+            sleep(pause).await;
+            Ok(None)
+        })
+    }
+
+    /// Asks until this member is admitted. Cancel safe.
+    pub(super) async fn finish(mut self) -> Result<Joined, RejoinError> {
+        loop {
+            if let Some(joined) = self.ask().await? {
+                return Ok(joined);
+            }
+        }
+    }
+
+    /// Returns the status with which this member answers the others if it has neither a store nor a log, once it knows
+    /// its id. They then stop waiting for what it had, so a member with damaged files must not say this.
+    pub fn answer_if_empty(&self) -> Option<Status> {
+        self.ids.map(|(cluster_id, member_id)| Status::unavailable(lost_data(cluster_id, member_id)))
+    }
+
     /// Asks all members at once, so that those which don't answer cause no delay.
     async fn attempt(&mut self) -> Result<Joined, Failure> {
         let mut calls: FuturesUnordered<_> = self.urls.iter().map(|url| self.call(url)).collect();
@@ -186,6 +204,7 @@ impl Search<'_> {
             return Err(Failure::Unavailable("no other member responds".to_owned()));
         };
         if is_ours(&newest) {
+            self.ids = own_id(self.settings, self.remembered, &newest).ok().map(|id| (newest.cluster_id, id));
             // The leader may have joined after this member was configured.
             let urls = newest.members.into_iter().flat_map(|member| member.peer_urls);
             self.urls.extend(urls.filter(|url| !is_advertised(self.settings, url)));

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stentor_mvcc::LogPosition;
 
@@ -29,6 +29,8 @@ pub(crate) enum Evidence {
     Own(Account),
     /// Another member has answered. The present [`Evidence::Own`] must precede this.
     Testimony(u64, Testimony),
+    /// Another member has answered that it has neither a store nor a log.
+    Empty(u64),
     /// Another member can't be reached.
     Absent(u64),
     /// This member has stored a floor, which makes its forgotten promises harmless.
@@ -114,6 +116,8 @@ pub(crate) struct Judge {
     own: Account,
     /// The last answer of each member that can be reached.
     witnesses: BTreeMap<u64, Testimony>,
+    /// The members whose last answer is [`Evidence::Empty`] instead.
+    empty: BTreeSet<u64>,
     /// True once this member has taken part in a term with a leader.
     has_joined: bool,
     /// Remaining ticks of the head start for the newest log.
@@ -151,7 +155,14 @@ impl Judge {
                 self.own = own;
             }
             Evidence::Testimony(witness, testimony) => self.hear(witness, testimony),
-            Evidence::Absent(witness) => drop(self.witnesses.remove(&witness)),
+            Evidence::Empty(witness) => {
+                self.witnesses.remove(&witness);
+                self.empty.insert(witness);
+            }
+            Evidence::Absent(witness) => {
+                self.witnesses.remove(&witness);
+                self.empty.remove(&witness);
+            }
             Evidence::Floor => self.excused = self.loss.take().map_or(self.excused, |loss| loss.index),
             Evidence::Tick => {
                 let can_elect = self.loss.is_none() && self.is_majority(|voter| self.is_present(voter));
@@ -173,7 +184,9 @@ impl Judge {
             self.loss = Some(Loss { witness, index: testimony.held });
             // Earlier answers may predate the forgotten promises, if a whole virtual machine was set back.
             self.witnesses.clear();
+            self.empty.clear();
         }
+        self.empty.remove(&witness);
         self.witnesses.insert(witness, testimony);
         let prevails = |leader: u64, its: &Account| {
             let follows = |other: &Testimony| other.account.leader == Some(leader) && other.account.term == its.term;
@@ -232,32 +245,36 @@ impl Judge {
         others.map(required).max().unwrap_or_default()
     }
 
-    /// Returns whether all other voters have answered.
+    /// Returns whether all other voters have answered. Most must have a log: otherwise nobody can be elected, and the
+    /// empty disks may yet turn out to be unmounted ones.
     pub(crate) fn hears_all(&self) -> bool {
-        self.voters().iter().all(|voter| self.is_present(*voter))
+        let can_elect = self.empty.is_empty() || self.is_majority(|voter| self.is_present(voter));
+        can_elect && self.voters().iter().all(|voter| self.is_present(*voter) || self.empty.contains(voter))
     }
 
-    /// Returns what this outdated member may have promised, if all voters are present and no leader can say so. Whatever
+    /// Returns what this outdated member may have promised, if all voters have answered and no leader can say so. Whatever
     /// is left of the committed entries is then in the newest log.
     ///
     /// The others must hear each other too, so that the next leader knows if [writes are lost](Judge::has_lost_writes).
     pub(crate) fn promises(&self) -> Option<Promises> {
         let is_ready = |voter: &u64| {
             let waits = |of: &Testimony| of.hears_all && of.account.leader != Some(*voter);
-            *voter == self.id || self.witnesses.get(voter).is_some_and(waits)
+            self.witnesses.get(voter).is_none_or(waits)
         };
-        (self.is_outdated() && self.voters().iter().all(is_ready)).then(|| Promises {
+        (self.is_outdated() && self.hears_all() && self.voters().iter().all(is_ready)).then(|| Promises {
             floor: self.other_voters().map(|(_, of)| of.last).fold(self.own.last, Ord::max),
             term: self.witnesses.values().map(|of| of.account.term).fold(self.own.term, Ord::max),
         })
     }
 
-    /// Returns whether the lineage may have lost acknowledged writes: it has two histories, or most voters are outdated.
+    /// Returns whether the lineage may have lost acknowledged writes: it has two histories, or most voters are outdated
+    /// or empty.
     ///
     /// Voters count until they reach their floors, so that this is found again after a crash.
     pub(crate) fn has_lost_writes(&self) -> bool {
         let is_outdated = |voter| match self.witnesses.get(&voter) {
             Some(of) => (of.is_outdated || of.account.is_below_floor()) && !of.conflicts,
+            None if self.empty.contains(&voter) => self.hears_all(),
             None => voter == self.id && (self.is_outdated() || self.own.is_below_floor()),
         };
         // Answers from before an election must not end the next lineage too.

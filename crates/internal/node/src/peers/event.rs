@@ -18,6 +18,8 @@ pub(crate) enum Event {
     Received(Option<Message>, Box<(LogPosition, Membership)>, ReceivedStore),
     /// A message to this member could not be sent.
     Unreachable(u64),
+    /// This member has answered that it has no data at all.
+    Empty(u64),
     /// The transfer of a snapshot to this member has ended. The flag is true if it was delivered.
     SnapshotSent(u64, bool),
     /// Requests a leadership transfer to this voter.

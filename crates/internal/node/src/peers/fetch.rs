@@ -22,7 +22,7 @@ impl Peers {
         let progress = &self.local.progress;
         let patience = self.local.settings.election_timeout * LEADER_TIMEOUTS;
         let mut status = self.local.raft_status.clone();
-        let check_at = Instant::now() + self.local.settings.store_patience();
+        let check_at = Instant::now() + self.local.settings.repair_patience();
         for failures in 0.. {
             let _ = timeout(patience, status.wait_for(|status| status.leader.is_some())).await;
             let RaftStatus { leader, .. } = *status.borrow();
@@ -46,8 +46,8 @@ impl Peers {
             warn!(
                 reason = reasons.join("; "),
                 retry_in = ?pause,
-                help = "start the other members. If none has a usable store, see `The majority is lost` in \
-                        docs/guides/recovery.md",
+                help = "start the other members, and check the disks. Only if no store can come back, see `Other \
+                        failures` in docs/guides/recovery.md",
                 "can't get a store from another member yet: until then, this one only votes, and no file is moved"
             );
             let _ = timeout(pause, status.wait_for(|status| status.leader != leader)).await;

@@ -17,6 +17,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{Event, LinkContext, Peers};
+use crate::cluster::says_empty;
 
 /// Maximum size in bytes of the entries that are read from the log at a time.
 const READ_BYTES: u64 = 4 << 20;
@@ -30,6 +31,8 @@ pub(super) enum Objection {
     Outdated,
     #[error("it has an older copy of its data")]
     WitnessOutdated,
+    #[error("it has no data")]
+    WitnessEmpty,
 }
 
 impl LinkContext {
@@ -44,7 +47,13 @@ impl LinkContext {
         // answer, and make it look outdated.
         let (log, held) = self.ask(|answer| Event::Summary(witness, answer)).await?;
         let sender = Some(self.sender(witness));
-        let response = Box::new(self.in_time(client.witness(WitnessRequest { sender, log: Some(log) })).await?);
+        let response = match self.in_time(client.witness(WitnessRequest { sender, log: Some(log) })).await {
+            Err(status) if says_empty(&status, self.local.identity.cluster_id, witness) => {
+                self.send(Event::Empty(witness)).await?;
+                return Ok(Some(Objection::WitnessEmpty));
+            }
+            response => Box::new(response?),
+        };
         self.refusals.accepted(&self.local, witness);
         let leads = response.leader == Some(witness);
         let objection = response.is_outdated.then_some(Objection::WitnessOutdated);

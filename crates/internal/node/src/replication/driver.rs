@@ -365,6 +365,10 @@ impl Driver {
                 self.replica.unreachable(id);
                 self.weigh(Some(Evidence::Absent(id)))?;
             }
+            Event::Empty(id) => {
+                self.replica.unreachable(id);
+                self.weigh(Some(Evidence::Empty(id)))?;
+            }
             Event::SnapshotSent(id, delivered) => self.replica.snapshot_sent(id, delivered),
             Event::Transfer(to) => self.replica.transfer_leader(to),
             Event::DeclineLeadership => self.declines_leadership = true,

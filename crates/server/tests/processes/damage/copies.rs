@@ -128,6 +128,28 @@ async fn a_witness_that_was_killed_still_reveals_an_older_copy() {
 }
 
 #[tokio::test]
+async fn a_current_an_older_and_an_empty_volume_serve_the_newest_log() {
+    for state in ["new", "auto"] {
+        let mut three = start_three();
+        let mut written = Written::to(&three[0]).await;
+        take_outdated_copy(&mut three, 0, &mut written).await;
+        written.put(&three[1], 0).await;
+        three.iter_mut().for_each(Server::kill);
+        put_back(&mut three[0]);
+        std::fs::remove_dir_all(three[2].data_dir()).unwrap();
+        three[..2].iter_mut().for_each(|server| server.spawn().unwrap());
+        three[0].wait_for_log(OUTDATED).unwrap();
+        three[2].flags.push(format!("--initial-cluster-state={state}"));
+        three[2].spawn().unwrap();
+        for server in &mut three {
+            server.wait_for_log(READY).unwrap();
+            written.is_served_by(server).await;
+        }
+        assert!(written.put(&three[0], 0).await > 1_000_000, "the two others may have acknowledged more");
+    }
+}
+
+#[tokio::test]
 async fn the_newest_of_three_copies_begins_a_new_lineage() {
     let mut three = start_three();
     let mut written = Written::to(&three[0]).await;

@@ -10,7 +10,7 @@ use tonic::Code;
 use super::files::{Harm, Part, named};
 use super::{QUICK, Written, connect, replace, set_aside, start_three, stentor};
 use crate::harness::get;
-use crate::processes::{http_get, stop};
+use crate::processes::{http_get, preload, stop};
 
 const WAITING: &str = "the repair needs intact members";
 
@@ -87,4 +87,27 @@ async fn a_repair_needs_no_initial_cluster_and_moves_a_log_on_another_file_syste
     let folder = set_aside(&three[0]).remove(0);
     let places = [folder.join("log"), other_disk.path().join(folder.file_name().unwrap())];
     assert_eq!(places.iter().flat_map(|place| named(place, |name| name.ends_with(".log"))).count(), 1);
+}
+
+#[tokio::test]
+async fn members_that_wait_for_a_repair_read_their_files_again() {
+    if !preload::WORKS {
+        return skip("there is no LD_PRELOAD");
+    }
+    let mut three = start_three();
+    preload::add_to(&mut three);
+    let mut written = Written::to(&three[0]).await;
+    for part in [Part::Segment, Part::Member] {
+        three.iter_mut().for_each(Server::kill);
+        let files: Vec<_> = three[..2].iter().flat_map(|member| part.find(&member.data_dir())).collect();
+        files.iter().for_each(|file| preload::make_unreadable(file));
+        three.iter_mut().for_each(|member| member.spawn().unwrap());
+        three[..2].iter_mut().for_each(|member| member.wait_for_log("can't rejoin").unwrap());
+        files.iter().for_each(|file| preload::make_readable(file));
+        for member in &mut three {
+            member.wait_for_log(READY).unwrap();
+            written.put(member, 0).await;
+            written.is_served_by(member).await;
+        }
+    }
 }

@@ -103,3 +103,23 @@ fn a_starting_member_prefers_the_newest_log_for_a_while() {
     judge.weigh(Evidence::Absent(2));
     assert_eq!(judge.required_log(), LogPosition::default());
 }
+
+#[test]
+fn an_empty_voter_has_answered_and_has_lost_its_writes() {
+    let mut judge = judge(None, [(2, Testimony { held: 11, ..witness(20, None) })]);
+    judge.weigh(Evidence::Empty(3));
+    assert_eq!(judge.promises(), Some(Promises { floor: at(20), term: 2 }));
+    assert!(judge.has_lost_writes());
+    judge.weigh(Evidence::Absent(3));
+    assert!(judge.promises().is_none() && !judge.has_lost_writes());
+}
+
+#[test]
+fn nothing_is_given_up_while_most_voters_are_empty_or_intact() {
+    let mut intact = judge(None, [(2, witness(20, None))]);
+    intact.weigh(Evidence::Empty(3));
+    assert!(!intact.has_lost_writes());
+    let mut alone = judge(None, [(2, Testimony { held: 11, ..witness(20, None) })]);
+    [2, 3].into_iter().for_each(|voter| alone.weigh(Evidence::Empty(voter)));
+    assert!(alone.promises().is_none() && !alone.has_lost_writes());
+}
