@@ -17,7 +17,7 @@ use stentor_proto::storagepb::Identity;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_server::ErrorKind;
 use stentor_server::config::Config;
-use stentor_server::instance::Instance;
+use stentor_server::instance::{Instance, ServePeers};
 use stentor_server::member::Member;
 use stentor_transport::{Accepted, Listener};
 use tokio::sync::Notify;
@@ -169,7 +169,11 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     let adapt = |storage| Storage { received: received.clone(), ..storage };
     let last_repair = identity(&disks).and_then(|identity| identity.repair);
     let was_damaged = damage.is_some();
-    let server = match Instance::start(&disks, &config, environment, damage, &adapt).await {
+    let serve_peers = early.as_ref().map(|(_, peers)| -> ServePeers {
+        let peers = peers.clone();
+        Box::new(move |server, app| peers.iter().for_each(|peer| server.serve(peer.clone(), app.clone())))
+    });
+    let server = match Instance::start_answering(&disks, &config, environment, damage, &adapt, serve_peers).await {
         Ok(server) => server,
         // The contacted member may not know of the addition yet.
         Err(error) if error.kind() == ErrorKind::Join => return Ok(Exit::NotJoined),
@@ -278,7 +282,7 @@ async fn diverged(node: &Node) -> JournalError {
 async fn listen() -> io::Result<(Network, Vec<Network>)> {
     let mut peers = Vec::new();
     for port in PEER_PORTS {
-        peers.push(Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?));
+        peers.push(Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?.into()));
     }
     Ok((Network::for_clients().await?, peers))
 }
@@ -385,12 +389,13 @@ pub(crate) fn environment(seed: u64, clock_ms: Arc<AtomicI64>) -> Environment {
 }
 
 /// Accepts connections from the simulated network.
-pub(crate) struct Network(TcpListener);
+#[derive(Clone)]
+pub(crate) struct Network(Arc<TcpListener>);
 
 impl Network {
     /// Listens on the port for clients.
     pub(crate) async fn for_clients() -> io::Result<Network> {
-        TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await.map(Network)
+        TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await.map(Arc::new).map(Network)
     }
 }
 

@@ -110,6 +110,11 @@ reached! {
     rollbacks_with_witnesses,
     rollbacks_of_all,
     rollbacks_of_all_unnoticed,
+    rollbacks_beside_empty_disks,
+    /// Times that most members couldn't read their logs for a while, in runs with rollbacks.
+    rollback_read_errors,
+    /// Times that all links between members were silent for a moment, in such runs.
+    rollback_blackouts,
     /// Members that were killed while their cluster recovered from a rollback.
     rollback_crashes,
     rollback_reads,

@@ -2,7 +2,8 @@
 //!
 //! A rollback may lose acknowledged writes and use their revisions again, which the checks of the other runs rule out.
 //! Here, each write creates a key, and each rollback says which keys it may lose. Every linearizable read must return
-//! all others, and the cluster must serve again without an operator.
+//! all others, and the cluster must serve again without an operator. The same goes for passing faults that hit most
+//! members at once, and those may lose nothing.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -76,13 +77,16 @@ pub(crate) fn run(seed: u64) -> Outcome {
     sim.client("writer", write(world.clone(), keys.clone(), random.fork()));
     let mut run = Run { sim, world, random, keys, hosts: (0..members).collect(), keeps_short_log };
     let ended = run.settle().and_then(|()| {
-        (0..run.random.between(1, 2)).try_for_each(|_| {
+        (0..run.random.between(1, 3)).try_for_each(|_| {
             run.random.shuffle(&mut run.hosts);
-            match run.random.below(5) {
+            match run.random.below(8) {
                 0..=1 => run.without_witness(),
                 2 => run.with_witnesses(),
                 3 => run.of_all_unnoticed(),
-                _ => run.of_all(),
+                4 => run.of_all(),
+                5 => run.beside_empty_disks(),
+                6 => run.read_errors(),
+                _ => run.blackout(),
             }
         })
     });
@@ -162,6 +166,10 @@ impl Run {
         self.crash_some()?;
         self.write(2)?;
         self.start(&keepers)?;
+        self.settle_in_same_lineage(before)
+    }
+
+    fn settle_in_same_lineage(&mut self, before: Option<u64>) -> Result<(), String> {
         self.settle()?;
         let is_same = lineage(&self.world.lock()) == before;
         if is_same { Ok(()) } else { Err("a lineage has begun, although no write was lost".to_owned()) }
@@ -186,6 +194,68 @@ impl Run {
         }
         self.crash_some()?;
         self.settle_in_new_lineage(before)
+    }
+
+    /// A minority keeps all writes. Of the others, some go back and some lose their disks.
+    fn beside_empty_disks(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollbacks_beside_empty_disks += 1;
+        let before = lineage(&self.world.lock());
+        let hosts = self.hosts.clone();
+        let minority = hosts.len() / 2;
+        let (empty, with_logs) = hosts.split_at(self.random.between(1, minority as u64) as usize);
+        let mut copies = Vec::new();
+        for &host in &with_logs[minority..] {
+            copies.push((host, self.copy(host)));
+            self.reveal_copies(host)?;
+            self.settle()?;
+        }
+        self.kill(&hosts);
+        copies.into_iter().for_each(|(host, copy)| self.put_back(host, copy));
+        for &host in empty {
+            self.put_back(host, Disks::new());
+            self.world.lock().hosts[host].is_harmed = true;
+        }
+        // An empty member that finds no other may take itself for new.
+        self.start(with_logs)?;
+        self.pause(3_000)?;
+        self.start(empty)?;
+        self.crash_some()?;
+        self.settle_in_new_lineage(before)
+    }
+
+    /// Most members can't read their logs when they start. Nobody restarts them after that has passed.
+    fn read_errors(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollback_read_errors += 1;
+        let before = lineage(&self.world.lock());
+        let spared = self.random.below(self.hosts.len() as u64 / 2 + 1) as usize;
+        let (lagging, victims) = (self.hosts[..spared].to_vec(), self.hosts[spared..].to_vec());
+        self.kill(&lagging);
+        self.write(5)?;
+        self.kill(&victims);
+        for &host in &victims {
+            let host = &mut self.world.lock().hosts[host];
+            host.is_harmed = true;
+            host.disks.log.set_unreadable(true);
+        }
+        self.start(&self.hosts.clone())?;
+        self.pause(12_000)?;
+        self.trace(format_args!("{victims:?} can read their logs again"));
+        victims.iter().for_each(|host| self.world.lock().hosts[*host].disks.log.set_unreadable(false));
+        self.settle_in_same_lineage(before)
+    }
+
+    /// Nothing passes between the members for a few seconds, while clients write.
+    fn blackout(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollback_blackouts += 1;
+        let before = lineage(&self.world.lock());
+        let members = self.hosts.len();
+        let links = || (0..members).flat_map(|a| (0..a).map(move |b| (member::name(a), member::name(b))));
+        self.trace(format_args!("the network goes dark"));
+        links().for_each(|(a, b)| self.sim.hold(a, b));
+        self.keys.borrow_mut().wanted = 1;
+        self.pause(4_000)?;
+        links().for_each(|(a, b)| self.sim.release(a, b));
+        self.settle_in_same_lineage(before)
     }
 
     fn settle_in_new_lineage(&mut self, before: Option<u64>) -> Result<(), String> {

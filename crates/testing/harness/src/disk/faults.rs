@@ -54,6 +54,11 @@ impl FaultyDisk {
         self.state.lock().is_full = is_full;
     }
 
+    /// Makes every read fail with EIO, until this is called with `false`.
+    pub fn set_unreadable(&self, is_unreadable: bool) {
+        self.state.lock().is_unreadable = is_unreadable;
+    }
+
     /// Supports [`log::File::write_through`] from now on, like a disk that is written without the page cache.
     pub fn allow_direct_writes(&self) {
         self.state.lock().is_direct = true;

@@ -45,6 +45,7 @@ struct FileSystem {
     sync_faults: Faults,
     capacity: Option<u64>,
     is_full: bool,
+    is_unreadable: bool,
     /// Supports direct writes.
     is_direct: bool,
     writes: u64,
@@ -347,6 +348,10 @@ impl log::File for File {
 
     fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.state.lock();
+        if state.is_unreadable {
+            const EIO: i32 = 5;
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
         let bytes = &state.content(self.file)?.bytes;
         let there = usize::try_from(offset).ok().and_then(|offset| bytes.get(offset..)?.get(..buffer.len()));
         buffer.copy_from_slice(there.ok_or(ErrorKind::UnexpectedEof)?);
