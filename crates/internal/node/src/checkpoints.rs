@@ -1,5 +1,7 @@
 //! Background task that flushes applied entries to disk, so that the log can delete them and a restart doesn't apply
-//! them again. It also saves the key index periodically, so that a restart doesn't read all of history.
+//! them again. Until then the log is their only copy, so even a single entry is flushed within seconds.
+//!
+//! It also saves the key index periodically, so that a restart doesn't read all of history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,8 @@ use crate::node::Local;
 use crate::replication::Backend;
 use crate::storage::Received;
 
-/// Interval at which to check whether a new checkpoint of the key index is worthwhile.
+/// Interval at which to check whether a new checkpoint of the key index is worthwhile, and whether entries have waited
+/// for a flush since the last check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Minimum pause between two flushes, per entry of `--snapshot-count`. At high write rates, each flush covers more
@@ -51,6 +54,7 @@ pub(crate) async fn run(
     let mut syncs = interval(SYNC_INTERVAL);
     syncs.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut next_flush = Instant::now();
+    let mut applied_at_check = 0;
     loop {
         let written = tokio::select! {
             biased;
@@ -62,18 +66,22 @@ pub(crate) async fn run(
             _ = syncs.tick(), if is_cache => store.engine().sync().map_err(Into::into),
             _ = ticks.tick() => {
                 received.tidy();
+                let due = std::mem::replace(&mut applied_at_check, store.view().applied().index);
+                if !is_cache && store.persisted_position().is_ok_and(|persisted| persisted.index < due) {
+                    local.progress.request_flush();
+                }
                 checkpoint_index(&local)
             }
         };
         if let Err(error) = written {
-            // The failure only makes the next start slower.
+            // The log still has the entries.
             warn!(%error, "can't flush the store: retrying. Until this succeeds, a restart takes longer");
             stop.run_until_cancelled(sleep(RETRY_DELAY)).await;
         }
     }
 }
 
-/// Flushes the store when the log requests that, or after `not_before` once so many applied `entries` are not on disk.
+/// Flushes the store when that is requested, or after `not_before` once so many applied `entries` are not on disk.
 /// Cancel safe.
 async fn flush_when_due(local: &Local, not_before: Instant, entries: u64) -> Result<(), Error> {
     let Local { store, progress, metrics, .. } = local;

@@ -326,7 +326,7 @@ fn disk(registry: &mut Registry) -> DiskMetrics {
         snap_fsync_duration: registry.add_with(
             doubling(0.001, 14),
             "etcd_snap_fsync_duration_seconds",
-            "Duration of the store's flushes for --snapshot-count or to shorten the log. Others aren't counted",
+            "Duration of the store's flushes after writes or to shorten the log. Others aren't counted",
         ),
         snap_db_fsync_duration: registry.add_with(
             doubling(0.001, 14),

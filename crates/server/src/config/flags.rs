@@ -147,7 +147,7 @@ const OF_ETCD: &[Section] = &[
         flag(Text, "name", "default", "Name of this member, unique within the cluster"),
         flag(Text, "data-dir", "", "Data directory; <name>.etcd by default"),
         flag(Text, "wal-dir", "", "Directory of the write-ahead log; within the data directory by default"),
-        flag(Uint, "snapshot-count", "10000", "Log entries after which the store is flushed, to shorten the replay after a crash; more under load. With --journal: usual minimum between snapshots"),
+        flag(Uint, "snapshot-count", "10000", "Log entries after which the store is flushed, to shorten the replay after a crash; more under load, and fewer after 4 s. With --journal: usual minimum between snapshots"),
         flag(Uint, "snapshot-catchup-entries", "5000", "Log entries to keep after truncation, for members that lag behind; fewer if they are very large"),
         flag(Millis, "heartbeat-interval", "100", "Interval between heartbeats of the leader; in milliseconds without a unit"),
         flag(Millis, "election-timeout", "1000", "Time without a leader before an election starts; in milliseconds without a unit"),

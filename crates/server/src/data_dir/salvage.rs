@@ -70,6 +70,8 @@ pub(crate) struct Salvaged {
     pub(crate) keys: u64,
     /// True if the log is intact, and all of it was applied.
     pub(crate) is_complete: bool,
+    /// Number of entries from a gap in the log to the last readable one.
+    pub(crate) skipped_entries: u64,
     /// What a damaged store has lost, without the keys that the log has written again.
     pub(crate) losses: Losses,
     /// The revision after which the log was applied.
@@ -88,6 +90,8 @@ struct Candidate {
     identity: Option<Identity>,
     /// Its revision before the log was applied.
     replayed_after: Revision,
+    /// Index of the last readable entry of its log.
+    log_end: u64,
     /// Set if the original is damaged.
     losses: Option<Losses>,
 }
@@ -96,7 +100,7 @@ impl Candidate {
     fn new(original: Option<PathBuf>, path: PathBuf, store: Store) -> Result<Candidate, stentor_mvcc::Error> {
         let identity = store.identity()?;
         let replayed_after = store.view().revision();
-        Ok(Candidate { original, path, store, identity, replayed_after, losses: None })
+        Ok(Candidate { original, path, store, identity, replayed_after, log_end: 0, losses: None })
     }
 
     fn log_id(&self) -> Option<u64> {
@@ -210,6 +214,7 @@ impl Salvage<'_> {
             revision: view.revision().get(),
             keys: view.keys(),
             is_complete: others.is_empty() && is_complete(&best),
+            skipped_entries: best.log_end.saturating_sub(view.applied().index),
             losses,
             replayed_after: best.replayed_after.get(),
             has_authentication: view.auth().is_enabled(),
@@ -403,7 +408,7 @@ impl Salvage<'_> {
             self.damage.push("the log no longer has the first writes, so it can't replace the store".to_owned());
             return Ok(None);
         }
-        Ok(Some(candidate))
+        Ok(Some(Candidate { log_end: remains.end(), ..candidate }))
     }
 
     /// Returns the peer URLs or the names of the other voters, as far as anything still tells.

@@ -28,6 +28,12 @@ fn report(salvaged: &Salvaged) -> String {
     let Salvaged { damage, revision, keys, is_complete, losses, aside, .. } = salvaged;
     let mut lines: Vec<_> = damage.iter().map(|damage| format!("Found: {damage}")).collect();
     lines.extend(list_losses(salvaged));
+    if salvaged.skipped_entries > 0 {
+        lines.push(format!(
+            "Lost: {} entries of the log, in a gap and after it. The readable ones may depend on the others.",
+            salvaged.skipped_entries
+        ));
+    }
     let (saved, loss) = match *losses == Losses::default() {
         true => ("everything", "No write was lost."),
         false => ("everything else", "There were no later writes."),

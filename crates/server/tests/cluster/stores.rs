@@ -256,3 +256,15 @@ async fn a_member_without_a_store_may_be_behind_the_log_of_the_leader() {
     cluster.until_caught_up(lagging, leader).await;
     assert!(cluster.hash(lagging) == cluster.hash(leader));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_write_is_flushed_within_seconds_and_an_idle_store_never() {
+    let cluster = TestCluster::start(1, &[]).await;
+    let store = cluster.member(1).node.store();
+    let flushes = || cluster.metric(1, "etcd_snap_fsync_duration_seconds_count").unwrap();
+    cluster.put(1, "k", "v").await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!((store.persisted_position().unwrap(), flushes()), (store.view().applied(), 1.0));
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(flushes(), 1.0);
+}

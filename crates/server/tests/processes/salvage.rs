@@ -30,9 +30,24 @@ async fn fill(server: &Server, keys: impl IntoIterator<Item = i64>) {
 /// Returns a killed server with [`KEYS`] keys, which are only in its log.
 async fn killed(flags: &[&str]) -> Server {
     let mut server = start(flags);
+    keep_store(&mut server).await;
+    server.restart().unwrap();
     fill(&server, 1..=KEYS).await;
-    server.kill();
+    kill_before_flush(&mut server);
     server
+}
+
+/// Stops a server, and copies its store for [`kill_before_flush`].
+async fn keep_store(server: &mut Server) {
+    stop(server).await;
+    shell(&format!("cp -a {}/store {}", server.data_dir().display(), server.path("kept").display())).unwrap();
+}
+
+/// Kills a server, and undoes any flush since [`keep_store`].
+fn kill_before_flush(server: &mut Server) {
+    server.kill();
+    fs::remove_dir_all(server.data_dir().join("store")).unwrap();
+    fs::rename(server.path("kept"), server.data_dir().join("store")).unwrap();
 }
 
 /// Flips a bit in the log's entry for the `n`th key.
@@ -111,6 +126,7 @@ async fn a_damaged_log_is_kept_aside_and_its_beginning_is_saved() {
         let segment = fs::read(log.join(SEGMENT)).unwrap();
         let report = follow_advice(&mut server).await.unwrap();
         assert!(report.contains(&format!("up to revision {damaged},")) && report.contains("are lost"), "{report}");
+        assert_eq!(report.contains("Lost: 13 entries of the log"), damaged == 8, "{report}");
         assert!(files(&server.data_dir()).values().any(|file| *file == segment), "the damaged file is gone");
         assert_saved(&mut server, &report, damaged - 1).await;
     }
@@ -240,9 +256,12 @@ async fn intact_running_and_missing_data_is_left_alone() {
 #[tokio::test]
 async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     let mut servers = Server::start_cluster(stentor(), 2, &[]).unwrap();
+    keep_store(&mut servers[0]).await;
+    servers[0].restart().unwrap();
     fill(&servers[0], 1..=KEYS).await;
     servers.iter_mut().for_each(Server::kill);
     let server = &mut servers[0];
+    kill_before_flush(server);
     flip(&server.data_dir().join("log"), KEYS);
     let before = files(&server.data_dir());
     let refusal = salvage(server, "").unwrap_err();

@@ -42,7 +42,7 @@ pub(crate) struct Progress {
     awaited: Milestone,
     /// Entry after which the store is flushed.
     flush: Milestone,
-    /// Notified if the log is too large, and can't delete entries before the store is flushed.
+    /// Notified if the log is too large, or has been the only copy of an entry for too long.
     flush_request: Notify,
 }
 
@@ -119,7 +119,7 @@ impl Progress {
         self.flush.index.store(u64::MAX, Ordering::SeqCst);
     }
 
-    pub(super) fn request_flush(&self) {
+    pub(crate) fn request_flush(&self) {
         self.flush_request.notify_one();
     }
 

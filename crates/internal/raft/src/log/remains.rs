@@ -25,6 +25,8 @@ pub struct Remains {
     order: Option<Order>,
     /// True if frames are missing since the last entry, which may have replaced it.
     has_gap: bool,
+    /// Index of the last entry that was seen, even after a gap.
+    end: u64,
 }
 
 impl Remains {
@@ -42,7 +44,7 @@ impl Remains {
         }
         let mut salt = id.or(Noted::read(disk)?.end().map(|end| end.salt));
         let index = Index::new(after, after);
-        let mut remains = Remains { segments: BTreeMap::new(), after, index, order: None, has_gap: false };
+        let mut remains = Remains { segments: BTreeMap::new(), after, index, order: None, has_gap: false, end: 0 };
         for (number, file) in files {
             let bytes = readable(&*file).map_err(failed_to("read", &segment_name(number)))?;
             salt = salt.or_else(|| Some(SegmentHeader::decode(&bytes).ok()?.salt));
@@ -83,6 +85,7 @@ impl Remains {
     fn add(&mut self, entries: &[Entry], place: FrameLocation) {
         let Some(first) = entries.first().map(|entry| entry.position) else { return };
         let before = first.index - 1;
+        self.end = before.saturating_add(entries.len() as u64);
         if before <= self.after.index {
             self.index.reset(LogPosition { term: 0, index: before });
         } else if !self.index.term(before).is_ok_and(|term| !self.has_gap || term == first.term) {
@@ -97,6 +100,11 @@ impl Remains {
     /// Returns the position of the last entry, or the given position if no entry follows it.
     pub fn last(&self) -> LogPosition {
         self.index.last()
+    }
+
+    /// Returns the index of the last readable entry, even if it follows a gap, or 0 if there is none.
+    pub fn end(&self) -> u64 {
+        self.end
     }
 
     /// Returns whether anything of the log was found, even if it doesn't follow the position.

@@ -9,6 +9,7 @@ mod many;
 mod options;
 mod read;
 pub(crate) mod remains;
+mod small;
 mod torn;
 mod trash;
 
@@ -329,7 +330,7 @@ impl Engine for RocksDbEngine {
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        self.writing(|| self.flush_tables())
+        self.writing(|| self.flush_tables().and_then(|()| self.merge_small_tables()))
     }
 
     fn get_persisted(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {

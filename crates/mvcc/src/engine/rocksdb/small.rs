@@ -1,0 +1,74 @@
+//! Merges small tables of history. RocksDB merges only tables that overlap, and history is written in order. A quiet store
+//! that is flushed after each write would therefore keep a file for each.
+
+use ::rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
+
+use super::RocksDbEngine;
+use super::errors::engine_error;
+use super::options::family_name;
+use crate::engine::{EngineError, Family};
+
+/// Size in bytes below which a table is small. It limits how often a record is written again.
+const SMALL_BYTES: usize = 1 << 20;
+
+/// Number of small tables that are worth a merge.
+const MERGED_TABLES: usize = 16;
+
+impl RocksDbEngine {
+    /// Merges the small tables that follow all large ones, so that no large one is rewritten.
+    pub(super) fn merge_small_tables(&self) -> Result<(), EngineError> {
+        let mut tables = self.db.live_files().map_err(engine_error)?;
+        tables.retain(|table| table.column_family_name == family_name(Family::History));
+        let Some((first, last)) = small_tail(&mut tables) else { return Ok(()) };
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        // Otherwise the tables would only be moved to the last level.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        self.db.compact_range_cf_opt(self.family(Family::History)?, Some(first), Some(last), &options);
+        self.directory.note_manifest();
+        self.check_background()
+    }
+}
+
+/// Returns the first and the last key of the tables to merge, if there are enough.
+fn small_tail(tables: &mut [LiveFile]) -> Option<(&[u8], &[u8])> {
+    tables.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+    let mut kept = 0;
+    // A table of deletions may overlap a large one and later small ones, and would draw them all into the merge.
+    let mut kept_until = None;
+    let mut last = None;
+    for (number, table) in tables.iter().enumerate() {
+        last = last.max(table.end_key.as_deref());
+        if table.size >= SMALL_BYTES || table.start_key.as_deref() <= kept_until {
+            (kept, kept_until) = (number + 1, last);
+        }
+    }
+    let tail = tables.get(kept..).filter(|tail| tail.len() >= MERGED_TABLES)?;
+    tail.first()?.start_key.as_deref().zip(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Options;
+    use super::*;
+    use crate::engine::{Batch, Durability, Engine as _, Read as _};
+
+    #[test]
+    fn many_flushes_leave_few_tables_and_rewrite_no_large_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let engine = RocksDbEngine::open(directory.path(), &Options::replayed()).unwrap();
+        let flush = |key: u8, value: Vec<u8>| {
+            let mut batch = Batch::default();
+            batch.put(Family::History, vec![key], value);
+            engine.write(batch, Durability::Buffered).and_then(|()| engine.flush()).unwrap();
+            Vec::from_iter(engine.db.live_files().unwrap().into_iter().map(|table| table.name))
+        };
+        let noise = (0..SMALL_BYTES as u64 / 4).flat_map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+        let large = flush(0, noise.collect()).remove(0);
+        for key in 1..50 {
+            let tables = flush(key, vec![key]);
+            assert!(tables.len() <= MERGED_TABLES && tables.contains(&large), "{large}: {tables:?}");
+        }
+        assert_eq!(engine.scan(Family::History, &[], None).unwrap().count(), 50);
+    }
+}
