@@ -21,7 +21,7 @@ fn main() -> ExitCode {
         Command::Run { config, warnings } => return process::run(&config, &warnings),
         Command::Check { config, warnings } => return check::run(&config, warnings),
         Command::Print(text) => Ok(text),
-        Command::Salvage { config, is_forced } => process::salvage(&config, is_forced),
+        Command::Salvage { config, is_forced, accepted } => process::salvage(&config, is_forced, accepted),
         Command::Demo { listen } => match demo::run(listen) {
             Ok(()) => return ExitCode::SUCCESS,
             Err(error) => Err(format!("the demo has failed: {error}").into()),

@@ -298,7 +298,13 @@ impl Node {
             local: local.clone(),
             raft_status: status_sender,
             received: received.clone(),
-            subscribers: vec![lessor.clone(), tokens.clone(), compacted.clone(), accounts_changed.clone()],
+            subscribers: vec![
+                lessor.clone(),
+                tokens.clone(),
+                compacted.clone(),
+                accounts_changed.clone(),
+                Arc::new(cluster::AccessNotice),
+            ],
             blocking_monitor: environment.workers.blocking_monitor()?,
             stop: stop.clone(),
         };

@@ -11,7 +11,7 @@ const INDENT: &str = "\n      ";
 
 /// The help text of `stentor salvage`.
 pub(crate) const SALVAGE: &str = "\
-Usage: stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force]
+Usage: stentor salvage --data-dir=DIR [--wal-dir=DIR] [--force] [--accept-auth-on | --accept-auth-off]
 
 Saves what is readable in the damaged data directory of a stopped server, and accepts the loss of the
 rest. The old files are kept in a folder. At its next start, the server is the only member of its
@@ -22,6 +22,9 @@ The directories are found as by the server, so its other flags and variables are
   --force
       Salvage a member although its cluster has other voters. Use this only if a majority of them is
       lost for good. Otherwise, they repair the member when it starts
+  --accept-auth-on, --accept-auth-off
+      Accept that authentication is on or off afterwards, and that users and permissions may be outdated.
+      If writes may be lost, the command changes nothing without the right one, and shows the result
 ";
 
 /// The help text of `stentor journal`.

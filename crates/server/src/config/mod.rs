@@ -54,6 +54,25 @@ use args::Asked;
 use error::usage;
 use values::Values;
 
+/// Whether authentication is enabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuthState {
+    /// Clients must log in.
+    On,
+    /// Every client may do everything.
+    Off,
+}
+
+impl AuthState {
+    /// Returns the flag with which `stentor salvage` accepts this state.
+    pub(crate) fn flag(self) -> &'static str {
+        match self {
+            AuthState::On => "--accept-auth-on",
+            AuthState::Off => "--accept-auth-off",
+        }
+    }
+}
+
 /// Action to take after parsing the command line.
 #[derive(Debug)]
 pub enum Command {
@@ -77,6 +96,8 @@ pub enum Command {
         config: Box<Config>,
         /// Salvage it even if its cluster has other voters.
         is_forced: bool,
+        /// The state of authentication that the operator accepts, if changes of it may be lost.
+        accepted: Option<AuthState>,
     },
     /// Run a throw-away server with the data of an imaginary shop.
     Demo {
@@ -341,9 +362,12 @@ fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, Con
     let is_salvage = command == "salvage";
     let is_journal = command == "journal";
     let verb = args.first().is_some_and(|verb| is_journal && !verb.starts_with('-')).then(|| args.remove(0));
-    // This is no flag of the server, so that neither a variable nor a file can set it.
+    // These are no flags of the server, so that neither a variable nor a file can set them.
     let is_forced = (is_salvage || verb.as_deref() == Some("delete"))
         && args.extract_if(.., |arg| arg == "--force" || arg == "-force").count() > 0;
+    let is_given = |state: &AuthState| is_salvage && args.iter().any(|arg| arg == state.flag());
+    let accepted = [AuthState::On, AuthState::Off].into_iter().find(is_given);
+    args.retain(|arg| accepted.is_none_or(|state| *arg != state.flag()));
     let args = &args[..];
 
     let mut by_flag = Values::default();
@@ -412,7 +436,7 @@ fn parse(mut args: Vec<String>, env: &[(String, String)]) -> Result<Command, Con
     let warnings = warnings.iter().map(|warning| secrets::hide(warning)).collect();
     Ok(match (is_check, is_salvage) {
         (true, _) => Command::Check { config, warnings },
-        (false, true) => Command::Salvage { config, is_forced },
+        (false, true) => Command::Salvage { config, is_forced, accepted },
         (false, false) => Command::Run { config, warnings },
     })
 }

@@ -24,7 +24,7 @@ use stentor_state::{Store, Tables};
 
 use super::member_file::{Found, MemberFile};
 use super::{Contents, DataDir, DataDirError, LOG, Ownership, STORE, aside, compare, files, stores};
-use crate::config::Config;
+use crate::config::{AuthState, Config};
 
 /// Name of the folder with the copies.
 pub(super) const WORK: &str = "salvage";
@@ -45,6 +45,9 @@ pub(crate) enum SalvageError {
         .0.join(", ")
     )]
     HasOthers(Vec<String>),
+    /// Contains what the result would be.
+    #[error("the lost writes may have changed users, passwords or permissions, or enabled authentication")]
+    NotAccepted(Box<Salvaged>),
     /// Contains the damage that was found.
     #[error("nothing can be saved: {}", .0.join("; "))]
     NothingLeft(Vec<String>),
@@ -76,9 +79,18 @@ pub(crate) struct Salvaged {
     pub(crate) losses: Losses,
     /// The revision after which the log was applied.
     pub(crate) replayed_after: i64,
-    pub(crate) has_authentication: bool,
+    pub(crate) auth: AuthState,
+    /// The users, each with its roles.
+    pub(crate) users: Vec<(String, Vec<String>)>,
     /// Folder with the old files.
     pub(crate) aside: Option<PathBuf>,
+}
+
+impl Salvaged {
+    /// Returns whether somebody may regain access that was taken away. An unreadable entry may have been anything.
+    pub(crate) fn may_change_access(&self) -> bool {
+        !self.is_complete || self.losses.has_lost_records
+    }
 }
 
 /// A store in [`WORK`], all of which is readable.
@@ -132,8 +144,13 @@ impl Drop for Salvage<'_> {
 }
 
 /// Replaces damaged data by the part that is readable. Returns `None` and changes nothing if the data is intact.
-/// `is_forced` allows this for a member of a cluster with other voters.
-pub(crate) fn salvage(config: &Config, is_forced: bool) -> Result<Option<Salvaged>, SalvageError> {
+/// `is_forced` allows this for a member of a cluster with other voters. If access may change, the result must have the
+/// `accepted` state.
+pub(crate) fn salvage(
+    config: &Config,
+    is_forced: bool,
+    accepted: Option<AuthState>,
+) -> Result<Option<Salvaged>, SalvageError> {
     let contents = Contents::of(&config.data_dir, &config.wal_dir)?;
     if contents.is_new() {
         return Err(SalvageError::NoData);
@@ -155,11 +172,16 @@ pub(crate) fn salvage(config: &Config, is_forced: bool) -> Result<Option<Salvage
     let contents = directory.contents()?;
     let damage = contents.fault().iter().map(ToString::to_string).collect();
     Salvage { directory, contents, copies: Vec::new(), damage, damaged: Vec::new(), announced: BTreeSet::new() }
-        .run(config, is_forced)
+        .run(config, is_forced, accepted)
 }
 
 impl Salvage<'_> {
-    fn run(mut self, config: &Config, is_forced: bool) -> Result<Option<Salvaged>, SalvageError> {
+    fn run(
+        mut self,
+        config: &Config,
+        is_forced: bool,
+        accepted: Option<AuthState>,
+    ) -> Result<Option<Salvaged>, SalvageError> {
         let reading = match Reading::of(Arc::new(self.directory.log.clone())) {
             Err(error @ (LogError::Corrupt { .. } | LogError::Io { .. })) => {
                 self.damage.push(error.to_string());
@@ -209,6 +231,7 @@ impl Salvage<'_> {
             let last_change = |key: &[u8]| view.index().change_at(key, view.revision());
             keys.retain(|key| last_change(key).is_none_or(|change| change.id.revision <= best.replayed_after));
         }
+        let roles = |name: &str| view.auth().user(name).map(|user| user.roles().to_vec()).unwrap_or_default();
         let salvaged = Salvaged {
             damage: std::mem::take(&mut self.damage),
             revision: view.revision().get(),
@@ -217,10 +240,14 @@ impl Salvage<'_> {
             skipped_entries: best.log_end.saturating_sub(view.applied().index),
             losses,
             replayed_after: best.replayed_after.get(),
-            has_authentication: view.auth().is_enabled(),
+            auth: if view.auth().is_enabled() { AuthState::On } else { AuthState::Off },
+            users: view.auth().user_names().iter().map(|name| (name.clone(), roles(name))).collect(),
             aside: None,
         };
         drop(view);
+        if salvaged.may_change_access() && accepted != Some(salvaged.auth) {
+            return Err(SalvageError::NotAccepted(Box::new(salvaged)));
+        }
         Ok(Some(Salvaged { aside: self.adopt(best)?, ..salvaged }))
     }
 

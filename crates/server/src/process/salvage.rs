@@ -3,20 +3,30 @@
 use stentor_mvcc::Losses;
 
 use super::Outcome;
-use crate::config::Config;
+use crate::config::{AuthState, Config};
 use crate::data_dir::quoted;
 use crate::data_dir::salvage::{self as saving, SalvageError, Salvaged};
 use crate::{descriptors, private};
 
+const NEXT: &str = "Start the server with its usual flags. It will be the only member of its cluster, and continue at a \
+                    much higher revision with all history compacted, so that watchers list their keys again.";
+
 /// Salvages the data directory of a stopped member. Succeeds if the member can be started afterwards.
-/// `is_forced` allows this for a member of a cluster with other voters.
-pub fn salvage(config: &Config, is_forced: bool) -> Outcome {
+/// `is_forced` allows this for a member of a cluster with other voters. If changes of users may be lost, the result must
+/// have the `accepted` state.
+pub fn salvage(config: &Config, is_forced: bool, accepted: Option<AuthState>) -> Outcome {
     private::set_umask();
     descriptors::raise_limit();
     let path = config.data_dir.display();
-    match saving::salvage(config, is_forced) {
+    match saving::salvage(config, is_forced, accepted) {
         Ok(None) => Ok(format!("The data in {path} is intact. Nothing was changed.\n")),
-        Ok(Some(salvaged)) => Ok(report(&salvaged) + "\n"),
+        Ok(Some(salvaged)) => Ok(format!("{}\n{NEXT}\n", report(&salvaged, "Saved"))),
+        Err(ref error @ SalvageError::NotAccepted(ref result)) => Err(format!(
+            "nothing was changed in {path}, because {error}.\n{}\nTo accept this, run the command again with {}",
+            report(result, "Would save"),
+            result.auth.flag()
+        )
+        .into()),
         Err(error @ SalvageError::NothingLeft(_)) => {
             Err(format!("can't salvage {path}: {error}{}", how_to_restore(config)).into())
         }
@@ -24,7 +34,7 @@ pub fn salvage(config: &Config, is_forced: bool) -> Outcome {
     }
 }
 
-fn report(salvaged: &Salvaged) -> String {
+fn report(salvaged: &Salvaged, verb: &str) -> String {
     let Salvaged { damage, revision, keys, is_complete, losses, aside, .. } = salvaged;
     let mut lines: Vec<_> = damage.iter().map(|damage| format!("Found: {damage}")).collect();
     lines.extend(list_losses(salvaged));
@@ -39,16 +49,22 @@ fn report(salvaged: &Salvaged) -> String {
         false => ("everything else", "There were no later writes."),
     };
     let loss = if *is_complete { loss } else { "Any later writes are lost, even acknowledged ones." };
-    lines.push(format!("Saved {saved} up to revision {revision}, with {keys} keys. {loss}"));
+    lines.push(format!("{verb} {saved} up to revision {revision}, with {keys} keys. {loss}"));
     lines.extend(aside.iter().map(|aside| format!("The old files are in {}.", aside.display())));
-    let next = "Start the server with its usual flags. It will be the only member of its cluster, and continue at a much \
-                higher revision with all history compacted, so that watchers list their keys again.";
-    lines.push(next.to_owned());
+    if salvaged.may_change_access() {
+        let describe = |(name, roles): &(String, Vec<String>)| format!("User {name:?} has the roles {roles:?}.");
+        lines.extend(salvaged.users.iter().map(describe));
+        let state = match salvaged.auth {
+            AuthState::On => "on, but deleted users, old passwords and revoked permissions may work again",
+            AuthState::Off => "OFF, so every client can read and change all keys",
+        };
+        lines.push(format!("Authentication will be {state}. Keep clients out until you have checked that."));
+    }
     lines.join("\n")
 }
 
 /// Describes what a damaged store has lost. The keys come first, since there may be millions.
-fn list_losses(Salvaged { losses, revision, replayed_after, has_authentication, .. }: &Salvaged) -> Vec<String> {
+fn list_losses(Salvaged { losses, revision, replayed_after, .. }: &Salvaged) -> Vec<String> {
     let Losses { revisions, changes, stale, unknown_until, doubtful, has_lost_records } = losses;
     let mut lines = Vec::from_iter(doubtful.iter().map(|key| format!("May be stale: {}", key.escape_ascii())));
     lines.extend(changes.iter().map(|(id, key)| format!("Lost: revision {} of {}", id.revision, key.escape_ascii())));
@@ -70,10 +86,7 @@ fn list_losses(Salvaged { losses, revision, replayed_after, has_authentication, 
         ));
     }
     if *has_lost_records {
-        let state = if *has_authentication { "enabled" } else { "DISABLED" };
-        lines.push(format!(
-            "Leases, users and roles may be missing or outdated: check them. Authentication is {state}."
-        ));
+        lines.push("Leases, users and roles may be missing or outdated: check them.".to_owned());
     }
     lines
 }

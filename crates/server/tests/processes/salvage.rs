@@ -81,14 +81,18 @@ fn shell(command: &str) -> Result<String, String> {
 }
 
 fn salvage(server: &Server, flags: &str) -> Result<String, String> {
-    shell(&format!("stentor salvage --data-dir {} {flags}", server.data_dir().display()))
+    shell(&format!("stentor salvage --accept-auth-off --data-dir {} {flags}", server.data_dir().display()))
 }
 
 /// Starts a damaged server, and runs the command that it names.
 async fn follow_advice(server: &mut Server) -> Result<String, String> {
     let refusal = refusal(server).await.to_string();
     let command = refusal.split('`').find(|part| part.starts_with("stentor salvage"));
-    shell(command.unwrap_or_else(|| panic!("no advice: {refusal}")))
+    let command = command.unwrap_or_else(|| panic!("no advice: {refusal}"));
+    shell(command).or_else(|error| match error.split_once("run the command again with") {
+        Some((_, flag)) => shell(&format!("{command} {flag}")),
+        None => Err(error),
+    })
 }
 
 /// Checks that exactly the first `keys` keys were saved, and that the server continues with them in a new lineage.
@@ -269,4 +273,28 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     assert!(files(&server.data_dir()) == before);
     let report = salvage(server, "--force").unwrap();
     assert_saved(server, &report, KEYS - 1).await;
+}
+
+#[tokio::test]
+async fn the_access_that_results_from_a_loss_must_be_accepted() {
+    for (damaged, state, wrong_flag) in [(1, "be OFF", "--accept-auth-on"), (2, "be on", "--accept-auth-off")] {
+        let mut server = start(&["--bcrypt-cost=4"]);
+        keep_store(&mut server).await;
+        server.restart().unwrap();
+        let ctl = |command: &str| shell(&format!("stentorctl --endpoints {} {command}", server.endpoint())).unwrap();
+        ctl("user add root:secret");
+        fill(&server, [1]).await;
+        ctl("auth enable");
+        ctl(&format!("--user root:secret put k002 '{}'", value(2)));
+        kill_before_flush(&mut server);
+        flip(&server.data_dir().join("log"), damaged);
+        let before = files(&server.data_dir());
+        for flag in ["", wrong_flag] {
+            let refusal =
+                shell(&format!("stentor salvage --data-dir {} {flag}", server.data_dir().display())).unwrap_err();
+            assert!(refusal.contains(state) && refusal.contains(r#"User "root""#), "{refusal}");
+            assert!(files(&server.data_dir()) == before);
+        }
+        assert!(follow_advice(&mut server).await.unwrap().contains(state));
+    }
 }

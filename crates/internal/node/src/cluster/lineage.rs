@@ -8,6 +8,7 @@ use stentor_state::{Store, View};
 use tracing::warn;
 
 use super::bootstrap::own;
+use crate::effects::{Effect, Subscriber};
 use crate::environment::Environment;
 use crate::settings::Settings;
 use crate::start::StartError;
@@ -81,6 +82,21 @@ pub(crate) fn awaited_lineage(view: &View, environment: &Environment) -> Option<
             parent: 0,
         })
     })
+}
+
+/// Tells the operator who has access after a recovery, which may have undone changes of that.
+pub(crate) struct AccessNotice;
+
+impl Subscriber for AccessNotice {
+    fn notify(&self, effect: Effect<'_>, store: &Store) {
+        if matches!(effect, Effect::LineageBegun) {
+            let state = if store.view().auth().is_enabled() { "on" } else { "OFF" };
+            warn!(
+                help = "if writes were lost, repeat the recent changes of users, passwords and permissions",
+                "the cluster continues after a recovery, and authentication is {state}"
+            );
+        }
+    }
 }
 
 /// Returns an id for a new lineage.

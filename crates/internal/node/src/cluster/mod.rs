@@ -18,7 +18,7 @@ pub(crate) use self::bootstrap::{begin, floor, own};
 pub(crate) use self::ids::new_member_id;
 pub use self::join::{JoinError, ensure_cluster, ensure_new, ensure_no_majority, join};
 pub(crate) use self::join::{has_started, is_described};
-pub(crate) use self::lineage::{awaited_lineage, fork_if_needed, new_lineage_id};
+pub(crate) use self::lineage::{AccessNotice, awaited_lineage, fork_if_needed, new_lineage_id};
 pub(crate) use self::reconfiguration::{change_of, may_add, may_promote, may_remove};
 pub use self::rejoin::{Rejoin, RejoinError, Remembered};
 

@@ -146,6 +146,7 @@ async fn a_current_an_older_and_an_empty_volume_serve_the_newest_log() {
             written.is_served_by(server).await;
         }
         assert!(written.put(&three[0], 0).await > 1_000_000, "the two others may have acknowledged more");
+        three[0].wait_for_log("authentication is OFF").unwrap();
     }
 }
 

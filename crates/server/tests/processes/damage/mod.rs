@@ -158,14 +158,15 @@ async fn refusal(server: &mut Server) -> String {
     failure(server).await.unwrap_or_else(|error| panic!("{error}:\n{}", server.log_tail()))
 }
 
-/// Runs the command `stentor salvage` exactly as it is in some advice. Returns its output, as an error if it fails.
+/// Runs the command `stentor salvage` of some advice, for a server without users. Returns its output, as an error if it fails.
 fn salvage(server: &Server, advice: &str) -> Result<String> {
     let Some(arguments) = advice.split('`').find_map(|part| part.strip_prefix("stentor salvage ")) else {
         bail!("the advice doesn't name the command: {advice}");
     };
     let mut shell = Command::new("sh");
     shell.envs(server.command().get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let output = shell.arg("-c").arg(format!("\"$0\" salvage {arguments}")).arg(stentor()).output()?;
+    let output =
+        shell.arg("-c").arg(format!("\"$0\" salvage {arguments} --accept-auth-off")).arg(stentor()).output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
 }
