@@ -113,6 +113,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has different data than another member, and serves no keys."
 
+      - alert: StentorWritesLost
+        expr: stentor_lost_writes_folders > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has a copy of writes that the cluster has lost."
+
       - alert: StentorMemberRepaired
         expr: time() - stentor_last_repair_timestamp_seconds < 4 * 3600
         labels: {severity: warning}

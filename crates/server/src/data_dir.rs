@@ -35,6 +35,7 @@ use stentor_state::Store;
 use stentor_state::snapshot::{self, RestoreOptions};
 use tracing::{info, warn};
 
+pub(crate) use self::aside::lost_writes;
 pub(crate) use self::cache::Cache;
 pub(crate) use self::contents::Contents;
 pub(crate) use self::copy::CopyDir;
@@ -177,6 +178,12 @@ impl DataDir {
         if old.damage.is_some() { Ok(()) } else { self.write(&MemberFile { damage: Some(damage.to_string()), ..old }) }
     }
 
+    /// Notes that the data has writes that the cluster lacks, right before it is [set aside](DataDir::set_aside).
+    pub(crate) fn note_lost_writes(&self) -> Result<(), DataDirError> {
+        // A salvage of the folder must not be sent to the log of the repaired member.
+        self.write(&MemberFile { damage: Some(aside::LOST_WRITES_NOTE.to_owned()), wal_dir: None, ..self.read()? })
+    }
+
     /// Returns the member that damaged data belongs to. Returns `None` if neither the file `member` nor the store says
     /// so, or if they contradict each other: either may be a copy from elsewhere.
     pub(crate) fn ownership(&self) -> Result<Option<Ownership>, DataDirError> {
@@ -284,6 +291,7 @@ pub(crate) fn holds_data(name: &str) -> bool {
     [LOG, SNAPSHOT, TAKEN, RESTORING, history::HISTORY, history::SET_ASIDE, salvage::WORK, OWN_DIRECTORY]
         .contains(&name)
         || name.starts_with(aside::PREFIX)
+        || name.starts_with(aside::LOST_WRITES)
         || stores::is_part(name)
         || stentor_raft::log::is_log_file(name)
 }

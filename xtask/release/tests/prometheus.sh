@@ -322,12 +322,23 @@ tests:
         exp_alerts:
           - exp_labels: {instance: m1, severity: critical}
             exp_annotations: {summary: "m1 has different data than another member, and serves no keys."}
+  - input_series: [{series: 'stentor_lost_writes_folders{instance="m1"}', values: 0 1}]
+    interval: 1m
+    alert_rule_test:
+      - {alertname: StentorWritesLost, eval_time: 0m}
+      - alertname: StentorWritesLost
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {instance: m1, severity: critical}
+            exp_annotations: {summary: m1 has a copy of writes that the cluster has lost.}
 EOF
 promtool test rules bug.yml >promtool.log 2>&1
 poll 10 has 'stentor_violated_invariants_total == 0'
 poll 10 has 'stentor_data_disputed == 0'
+poll 10 has 'stentor_lost_writes_folders == 0'
 fired[StentorInvariantViolated]=1
 fired[StentorDataDisputed]=1
+fired[StentorWritesLost]=1
 
 for alert in "${alerts[@]}"; do
     [[ -v fired[$alert] ]] || fail "$alert is not tested"

@@ -13,11 +13,18 @@ use stentor_proto::snapshot::MEMBER_FILE;
 use stentor_raft::log;
 
 use super::files::{create_private, names, unless_missing};
-use super::member_file::MemberFile;
+use super::member_file::{Found, MemberFile};
 use super::{history, stores};
 
 /// Prefix of the folders, followed by the time.
 pub(super) const PREFIX: &str = "damaged.";
+
+/// Prefix instead of [`PREFIX`] if the files are intact, and have writes that the cluster has continued without.
+pub(super) const LOST_WRITES: &str = "lost-writes.";
+
+/// What the file `member` says about such files. It gives the folder its name even after an interruption, and keeps a
+/// server from starting there without a salvage.
+pub(super) const LOST_WRITES_NOTE: &str = "the cluster has continued without some of these writes";
 
 /// Name of the folder until it is complete.
 pub(super) const MOVING: &str = "damaged.moving";
@@ -26,6 +33,11 @@ pub(super) const MOVING: &str = "damaged.moving";
 pub(super) fn earlier(path: &Path) -> io::Result<Vec<PathBuf>> {
     let is_earlier = |name: &String| name.starts_with(PREFIX) && name != MOVING;
     Ok(names(path)?.into_iter().filter(is_earlier).map(|name| path.join(name)).collect())
+}
+
+/// Returns the folders with writes that the cluster has lost, oldest first.
+pub(crate) fn lost_writes(path: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(names(path)?.into_iter().filter(|name| name.starts_with(LOST_WRITES)).map(|name| path.join(name)).collect())
 }
 
 /// Returns the names of the stores and the archive, and of the note of the log's end.
@@ -63,7 +75,10 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
         Err(error) if error.kind() == ErrorKind::CrossesDevices => move_all(&log_files, log, &moving_log)?,
         moved => moved?,
     }
-    let name = new_name();
+    let name = match MemberFile::read(&moving)? {
+        Found::Valid(file) if file.damage.as_deref() == Some(LOST_WRITES_NOTE) => new_name(LOST_WRITES),
+        _ => new_name(PREFIX),
+    };
     // The folder in the data directory is renamed last, since only that one makes the next repair continue.
     for (directory, folder) in [(log, moving_log), (path, moving)] {
         unless_missing(fs::rename(folder, directory.join(&name)))?;
@@ -79,15 +94,15 @@ pub(super) fn set_stores_aside(path: &Path, stores: &[PathBuf]) -> io::Result<()
     let mut left = names(path)?;
     left.retain(|name| stores.contains(&path.join(name)));
     if !left.is_empty() {
-        let folder = path.join(new_name());
+        let folder = path.join(new_name(PREFIX));
         move_all(&left, path, &folder)?;
         tracing::warn!(folder = %folder.display(), "moved the damaged store aside. Keep it until you have found the cause");
     }
     Ok(())
 }
 
-fn new_name() -> String {
-    format!("{PREFIX}{}", jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ"))
+fn new_name(prefix: &str) -> String {
+    format!("{prefix}{}", jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ"))
 }
 
 fn move_all(names: &[String], from: &Path, to: &Path) -> io::Result<()> {
@@ -108,7 +123,6 @@ fn move_all(names: &[String], from: &Path, to: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::super::Contents;
-    use super::super::member_file::Found;
     use super::*;
 
     const SEGMENT: &str = "0000000000000001.log";

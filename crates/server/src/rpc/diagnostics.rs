@@ -92,7 +92,7 @@ impl Diagnostics {
             auth_enabled: self.local.view().auth().is_enabled(),
             certificate_user: certificate.filter(|_| !has_source).as_deref().unwrap_or_default().to_owned(),
             compacts_automatically: self.local.settings.auto_compaction != AutoCompaction::Off,
-            compacted_unix_ms: milliseconds(&self.local.metrics.mvcc.db_compaction_last),
+            compacted_unix_ms: self.local.compacted_unix_ms(),
             snapshot_interval_ms: milliseconds(&self.snapshots.interval),
             scheduled_snapshot_unix_ms: milliseconds(&self.snapshots.last_success),
             sent_snapshot_unix_ms: self.snapshot_sent_unix_ms.load(Ordering::Relaxed),
@@ -100,9 +100,17 @@ impl Diagnostics {
             log_syncs: syncs.count_above(Duration::ZERO),
             write_error: self.write_error(DatabaseError::to_string),
             journal_warning: self.leadership.database_warning().unwrap_or_default(),
+            #[cfg(feature = "rocksdb")]
+            lost_writes: lost_writes(&self.data_dir),
             ..self.fixed.clone()
         }
     }
+}
+
+#[cfg(feature = "rocksdb")]
+fn lost_writes(data_dir: &std::path::Path) -> Vec<String> {
+    let folders = crate::data_dir::lost_writes(data_dir).unwrap_or_default();
+    folders.iter().map(|folder| folder.display().to_string()).collect()
 }
 
 fn listener(url: &Url, tls: Option<&TlsConfig>) -> Listener {

@@ -39,8 +39,8 @@ pub(super) trait Data: Send + Sync {
         true
     }
 
-    /// Keeps that record current. Never returns.
-    async fn keep_recording(&self, _node: &Node) -> std::convert::Infallible {
+    /// Keeps that record current, and reports copies of lost writes. Never returns.
+    async fn keep_recording(&self, _config: &Config, _node: &Node) -> std::convert::Infallible {
         std::future::pending().await
     }
 

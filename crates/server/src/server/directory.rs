@@ -89,9 +89,12 @@ impl Data for Directory {
         recorded.inspect_err(|error| warn!(%error, "can't update the file `member`")).is_ok()
     }
 
-    async fn keep_recording(&self, node: &Node) -> Infallible {
+    async fn keep_recording(&self, config: &Config, node: &Node) -> Infallible {
         let mut recorded = None;
+        // No such folder appears while the member runs, so an ordinary one looks only once.
+        let mut has_lost_writes = true;
         loop {
+            has_lost_writes = has_lost_writes && report_lost_writes(config, node).await;
             sleep(RECORD_INTERVAL).await;
             let current = Some(Ownership::of(node));
             if current != recorded && self.record(node) {
@@ -113,4 +116,19 @@ impl Data for Directory {
             error!(%error, "can't note the damage in the cache: a later start may not notice it at once");
         }
     }
+}
+
+/// Reports the folders with writes that the cluster has lost. Returns false if there are certainly none.
+async fn report_lost_writes(config: &Config, node: &Node) -> bool {
+    let path = config.data_dir.clone();
+    let Ok(Ok(folders)) = tokio::task::spawn_blocking(move || data_dir::lost_writes(&path)).await else { return true };
+    let was_reported = node.local.metrics.corruption.lost_writes.set(folders.len() as i64) > 0;
+    for folder in folders.iter().filter(|_| !was_reported) {
+        error!(
+            folder = %folder.display(),
+            help = "keep it, and see `Get lost writes back` in docs/guides/recovery.md",
+            "this folder may have the only copy of acknowledged writes, which the cluster has continued without"
+        );
+    }
+    !folders.is_empty()
 }

@@ -114,7 +114,10 @@ pub(super) async fn rejoin(wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
         );
     }
     // A member that keeps its log also keeps its damaged store, until `Stores::adopt` has a complete new one.
-    if joined.kept_log.is_none()
+    if matches!(damage.finding(), Some(Damage::Conflict { .. })) {
+        directory.note_lost_writes()?;
+        directory.set_aside(&joined)?;
+    } else if joined.kept_log.is_none()
         && let Some(folder) = directory.set_aside(&joined)?
     {
         warn!(folder = %folder.display(), "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \

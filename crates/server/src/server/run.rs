@@ -99,7 +99,7 @@ async fn serve(config: &Config, data: &dyn Data, host: &Host, started: Started) 
         }
         *host.client_urls.lock() = urls;
         host.state.send_replace(Lifecycle::Serving);
-        match data.keep_recording(&node).await {}
+        match data.keep_recording(config, &node).await {}
     };
     let ended = tokio::select! {
         failed = serving => failed,

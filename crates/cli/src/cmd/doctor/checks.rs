@@ -121,6 +121,11 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
             };
             found.problem(server, illness, advice);
         }
+        for folder in server.diagnostics.iter().flat_map(|report| &report.lost_writes) {
+            let advice = "Members went back to older copies of their data. Keep this folder: it may be the only copy.\n\
+                          See \"Get lost writes back\" in docs/guides/recovery.md.";
+            found.problem(server, format!("{folder} has writes that the cluster has lost"), advice);
+        }
         if let Some(report) = server.diagnostics.as_ref().ok().filter(|report| !report.write_error.is_empty()) {
             let advice = match cluster.has_journal() {
                 true => JOURNAL_ADVICE,

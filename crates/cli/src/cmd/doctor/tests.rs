@@ -69,6 +69,7 @@ fn expect(members: usize, change: Change, expected: &str) {
 #[test]
 fn each_risk_of_one_member_is_found() {
     expect(0, |_| {}, "");
+    expect(1, |it| it.lost_writes = vec!["DIR".into()], "problem health a: DIR has writes that the cluster has lost");
     expect(1, |it| it.write_error = "full".into(), "problem health a: can't write: full");
     expect(1, |it| it.certificates[0].expires_unix_ms -= 2 * DAY, "problem certificates a: tls.crt expires in 29d");
     expect(1, |it| it.certificates[0].expires_unix_ms = NOW - DAY, "problem certificates a: tls.crt expired 24h ago");

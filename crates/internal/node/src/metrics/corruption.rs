@@ -27,6 +27,8 @@ pub struct CorruptionMetrics {
     pub disputed: Gauge,
     /// Time of the last repair of this member in seconds since 1970, or 0.
     pub last_repair: Gauge,
+    /// Number of folders with writes that the cluster has lost.
+    pub lost_writes: Gauge,
     alarms: Family<AlarmLabels, Gauge>,
 }
 
@@ -57,6 +59,10 @@ impl CorruptionMetrics {
             damaged,
             disputed,
             last_repair,
+            lost_writes: registry.add(
+                "stentor_lost_writes_folders",
+                "Number of folders in the data directory with writes that the cluster has continued without",
+            ),
             alarms: registry.add("etcd_debugging_server_alarms", "Active alarms by affected member and type"),
         }
     }

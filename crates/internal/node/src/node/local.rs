@@ -66,6 +66,12 @@ pub struct Local {
 }
 
 impl Local {
+    /// Returns the time of the last compaction that this run has applied, in milliseconds since 1970, or 0. The one with
+    /// which a lineage begins doesn't count, since nobody has asked for it.
+    pub fn compacted_unix_ms(&self) -> u64 {
+        self.progress.compacted_unix_ms()
+    }
+
     /// Returns the current state of this member, which may lag behind the cluster; see
     /// [`Reads::read`](crate::Reads::read).
     pub fn view(&self) -> View {

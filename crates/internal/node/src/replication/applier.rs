@@ -304,6 +304,9 @@ impl Applier {
             if let Ok(answer) = outcome {
                 metrics.count_applied(answer);
                 if let Some(effect) = decoded.entry.op.as_ref().and_then(Effect::of) {
+                    if matches!(effect, Effect::Compacted) {
+                        progress.set_compacted_unix_ms(decoded.entry.time_unix_ms);
+                    }
                     self.notify(effect);
                 }
             }

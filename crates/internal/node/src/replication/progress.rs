@@ -34,6 +34,8 @@ pub(crate) struct Progress {
     committed: AtomicU64,
     /// Index of the last deleted log entry, after which the log starts.
     log_start: AtomicU64,
+    /// Time of the last applied entry that has asked for a compaction, or 0.
+    compacted_unix_ms: AtomicU64,
     /// Number of ticks that Raft's driver has handled.
     ticks: AtomicU64,
     /// Size in bytes of the committed entries that wait for the applier.
@@ -67,6 +69,14 @@ impl Progress {
 
     pub(super) fn set_log_start(&self, index: u64) {
         self.log_start.store(index, Ordering::Relaxed);
+    }
+
+    pub(crate) fn compacted_unix_ms(&self) -> u64 {
+        self.compacted_unix_ms.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_compacted_unix_ms(&self, time: u64) {
+        self.compacted_unix_ms.store(time, Ordering::Relaxed);
     }
 
     /// Returns the number of ticks that Raft's driver has handled.

@@ -1,17 +1,18 @@
 //! Members that go back to older copies of their whole directories, as with snapshots of volumes.
 
 use stentor_harness::cluster::Cluster as _;
-use stentor_harness::process::{Processes, READY, Server};
+use stentor_harness::process::{Processes, READY, Server, ctl_command};
+use stentor_harness::programs::stentorctl;
 use stentor_proto::etcdserverpb::StatusRequest;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::peerpb::MembersRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
-use super::{POLL_INTERVAL, QUICK, Written, connect, files, replace, set_aside, start_three, stentor};
+use super::{POLL_INTERVAL, QUICK, Written, connect, files, replace, salvage, set_aside, start_three, stentor};
 use crate::harness::TIMEOUT;
-use crate::processes::stop;
+use crate::processes::{http_get, stop, unstarted};
 
 const OUTDATED: &str = "this member has an older copy of its data";
 
@@ -73,8 +74,41 @@ async fn a_member_that_is_ahead_in_an_abandoned_history_never_serves_it() {
     let (mut three, mut written) = with_abandoned_history().await;
     three[0].restart().unwrap();
     written.is_served_by(&mut three[0]).await;
-    assert_eq!(set_aside(&three[0]).len(), 1, "its writes must be kept");
     assert!(written.put(&three[0], 0).await > 1_000_000, "its clients must list again");
+}
+
+#[tokio::test]
+async fn lost_writes_are_reported_until_they_are_removed_and_can_be_read() {
+    let (mut three, mut written) = with_abandoned_history().await;
+    let doctor = |server: &Server| {
+        let output = ctl_command(stentorctl()).args(["--endpoints", &server.endpoint(), "doctor"]).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    for _ in 0..2 {
+        three[0].restart().unwrap();
+        assert!(set_aside(&three[0]).is_empty(), "nothing is damaged");
+        three[0].wait_for_log("only copy of acknowledged writes").unwrap();
+        assert!(http_get(three[0].port, "/metrics").contains("\nstentor_lost_writes_folders 1\n"));
+        let report = doctor(&three[0]);
+        assert!(report.contains("lost-writes.") && !report.contains("a client compacted"), "{report}");
+    }
+
+    let folder = files::named(&three[0].data_dir(), |name| name.starts_with("lost-writes.")).remove(0);
+    let mut rescue = unstarted(&[]);
+    replace(&rescue.data_dir(), &folder);
+    salvage(&rescue, &format!("stentor salvage --data-dir {} --force", rescue.data_dir().display())).unwrap();
+    rescue.restart().unwrap();
+    assert!(Written::read(&mut rescue).await.unwrap().unwrap().revision() >= 61, "it has all sixty writes");
+    written.put(&three[0], 0).await;
+    written.is_served_by(&mut three[0]).await;
+
+    std::fs::remove_dir_all(folder).unwrap();
+    assert!(!doctor(&three[0]).contains("lost-writes."));
+    let due = Instant::now() + TIMEOUT;
+    while !http_get(three[0].port, "/metrics").contains("\nstentor_lost_writes_folders 0\n") {
+        assert!(Instant::now() < due, "the folder is still reported");
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 #[tokio::test]
