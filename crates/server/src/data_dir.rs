@@ -212,11 +212,14 @@ impl DataDir {
         aside::is_any_open(&self.path).map_err(|cause| self.failed(cause))
     }
 
-    /// Returns how many bytes the disk lacks for a second store of the same size, as far as that is known.
-    pub(crate) fn missing_space(&self) -> Option<u64> {
-        let files = fs::read_dir(stores::present(&self.path).ok()?).ok()?;
-        let needed: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
-        needed.checked_sub(files::free_bytes(&self.path)?).filter(|bytes| *bytes > 0)
+    /// Copies the floor of a damaged store to the file `member`, since the store may be deleted before another has it.
+    pub(crate) fn note_floor(&self, floor: (u64, u64)) -> Result<(), DataDirError> {
+        let mut file = self.read()?;
+        let Some(member) = file.member.as_mut().filter(|it| it.floor.unwrap_or_default() < floor) else {
+            return Ok(());
+        };
+        member.floor = Some(floor);
+        self.write(&file)
     }
 
     /// Moves the data into a new folder, after the member was allowed to rejoin its cluster. Returns the folder, unless

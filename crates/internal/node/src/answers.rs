@@ -9,6 +9,7 @@ use stentor_proto::peerpb::{ChecksumResponse, Empty, HashKvRequest, MembersRespo
 use tonic::Status;
 
 use crate::backpressure::Backlog;
+use crate::integrity::Integrity;
 use crate::node::Node;
 use crate::peers::lineage;
 use crate::proposals::ProposeError;
@@ -43,7 +44,12 @@ pub(crate) async fn answer(node: &Node, request: Option<Request>) -> Result<Peer
             Response::Done(Empty {})
         }
         Request::HashKv(HashKvRequest { revision: ..=0, .. }) => {
-            return Err(Status::invalid_argument("stentor: the revision is missing"));
+            // The caller relies on this store having all acknowledged writes.
+            node.replication.barrier.pass().await?;
+            if node.integrity.is_disputed() {
+                return Err(Status::new(Integrity::DISPUTE.0, Integrity::DISPUTE.1));
+            }
+            Response::HashKv(node.maintenance.hash_report(node.view().revision().get()).await.map_err(store_status)?)
         }
         Request::HashKv(HashKvRequest { revision, applied }) => {
             if node.view().applied().index < applied {

@@ -242,11 +242,16 @@ impl Peer for PeerService {
         // If the transfer ends early, the received part is removed, since the current store may need its space. The guard is
         // dropped after the engine, and before another store may be received.
         let reject = scopeguard::guard(&self.received, |received| received.reject());
-        let engine = self.received.begin().map_err(internal)?;
+        let note_failure = |status: &Status| {
+            if incoming::lacks_room(status) {
+                self.peers.lacks_room.notify_one();
+            }
+        };
+        let engine = self.received.begin().map_err(incoming::refused).inspect_err(note_failure)?;
         // The stored identity may have a newer floor.
         let identity = self.node.store().identity().map_err(store_status)?.unwrap_or(*self.node.identity());
         // Snapshots have no identity, and a start uses a received store only if that names its log.
-        stentor_state::set_identity(&*engine, &identity).map_err(internal)?;
+        stentor_state::set_identity(&*engine, &identity).map_err(incoming::refused).inspect_err(note_failure)?;
         let workers = self.node.local.environment.workers;
         let bytes = self.bytes_from(from).unwrap_or_default();
         let begun = Instant::now();
@@ -254,7 +259,9 @@ impl Peer for PeerService {
             bytes.inc_by(request.chunk.len() as u64);
             request.chunk
         });
-        let restored = incoming::receive(Box::pin(chunks), engine.clone(), workers, Default::default()).await?;
+        let restored = incoming::receive(Box::pin(chunks), engine.clone(), workers, Default::default())
+            .await
+            .inspect_err(note_failure)?;
         self.check_received(from, &*engine)?;
         let stored = stentor_state::members(&*engine).map_err(internal)?;
         let content = (restored.applied, cluster::membership(&stored));

@@ -20,6 +20,7 @@
 //!    - `checksums` and `corruption` compare the members, and `peer-metrics` measures them and keeps the cluster time.
 //!    - `backpressure` adjusts the rate at which writes are admitted.
 //!    - `scrub` reads the store to find damage, and `fetch` asks the others for a store while this member lacks one.
+//!      `room` reacts if a store that they send doesn't fit on the disk.
 //!    - `publish` begins the lineage of a new cluster, and announces this member and how far its log reaches.
 //!    - On a journal, instead of the last one: `attendance` keeps the list of members, `letters` talks to the others,
 //!      `snapshot-writer` writes snapshots and trims the journal, and `snapshot-loader` replaces a cache that is behind.

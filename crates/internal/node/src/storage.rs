@@ -62,6 +62,15 @@ pub trait Received: Send + Sync {
 
     /// Removes stores that are no longer used, as far as this is possible now.
     fn tidy(&self);
+
+    /// Deletes the damaged store that a repair replaces, to make room for the new one.
+    ///
+    /// # Errors
+    /// Returns an error if its files can't be removed.
+    fn delete_damaged(&self) -> Result<(), EngineError> {
+        // Only a data directory keeps one.
+        Ok(())
+    }
 }
 
 /// Disks of a member in memory, which outlive it.

@@ -101,6 +101,23 @@ pub(super) fn set_stores_aside(path: &Path, stores: &[PathBuf]) -> io::Result<()
     Ok(())
 }
 
+/// Deletes the stores in the folder of the last repair, unless they are known to differ from the cluster's. The folder
+/// and its log stay.
+pub(super) fn delete_last_stores(path: &Path) -> io::Result<()> {
+    let time = |folder: &PathBuf| Some(folder.file_name()?.to_str()?.split_once('.')?.1.to_owned());
+    let Some(folder) = earlier(path)?.into_iter().chain(lost_writes(path)?).max_by_key(time) else { return Ok(()) };
+    let has_verdict = matches!(MemberFile::read(&folder)?, Found::Valid(MemberFile { damage: Some(_), .. }));
+    if has_verdict || lost_writes(path)?.contains(&folder) {
+        tracing::warn!(folder = %folder.display(), "this folder is kept: to make room, move it to another disk");
+        return Ok(());
+    }
+    for store in stores::complete(&folder)? {
+        fs::remove_dir_all(&store)?;
+        tracing::warn!(store = %store.display(), "deleted the damaged store to make room, since a majority has intact ones");
+    }
+    Ok(())
+}
+
 fn new_name(prefix: &str) -> String {
     format!("{prefix}{}", jiff::Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3fZ"))
 }
@@ -160,6 +177,22 @@ mod tests {
             assert_eq!(names(&aside.join("log")).unwrap(), [SEGMENT]);
             assert!(path.join("fixtures").is_dir() && names(log).unwrap() == ["audit.log"], "other files stay");
             assert!(Contents::of(path, log).unwrap().is_new());
+        }
+    }
+
+    #[test]
+    fn only_the_last_store_makes_room_and_never_one_with_other_writes() {
+        for damage in [None, Some(LOST_WRITES_NOTE), Some("its checksum differs")] {
+            let folder = tempfile::tempdir().unwrap();
+            let path = folder.path();
+            let older = path.join("damaged.1999/store");
+            fs::create_dir_all(&older).unwrap();
+            fill(path, &path.join("log"));
+            MemberFile { damage: damage.map(str::to_owned), ..MemberFile::default() }.write(path).unwrap();
+            let aside = set_aside(path, &path.join("log"), &MemberFile::default()).unwrap().unwrap();
+            delete_last_stores(path).unwrap();
+            assert_eq!(aside.join("store").exists(), damage.is_some());
+            assert!(older.exists() && aside.join("log").join(SEGMENT).exists());
         }
     }
 

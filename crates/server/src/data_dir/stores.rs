@@ -204,8 +204,12 @@ impl Received for Stores {
     fn begin(&self) -> Result<Arc<dyn Engine>, EngineError> {
         self.reject();
         self.tidy();
-        // The directory of a store that is still open can't be reused.
-        let free = (1_u64..).map(|number| self.path.join(format!("{RECEIVED}{number}"))).find(|path| !path.exists());
+        // The directory of a store that is still open can't be reused. Nor can that of a lost current one, which a start
+        // would open even if it were unfinished.
+        let current = self.path.join(recorded(&self.path).map_err(failed)?);
+        let free = (1_u64..)
+            .map(|number| self.path.join(format!("{RECEIVED}{number}")))
+            .find(|path| !path.exists() && *path != current);
         let directory = free.unwrap_or_else(|| self.path.join(RECEIVED));
         // The path is recorded before the directory exists, so that it is not deleted as unused.
         self.used.lock().candidate = Some(directory.clone());
@@ -244,6 +248,15 @@ impl Received for Stores {
         let mut used = self.used.lock();
         let candidate = used.candidate.take();
         used.rejected.extend(candidate);
+    }
+
+    fn delete_damaged(&self) -> Result<(), EngineError> {
+        // Moving comes first, so that no start finds half a store, and the folder counts this repair.
+        let mut used = self.used.lock();
+        aside::set_stores_aside(&self.path, &used.damaged).map_err(failed)?;
+        used.damaged.clear();
+        drop(used);
+        aside::delete_last_stores(&self.path).map_err(failed)
     }
 
     fn tidy(&self) {

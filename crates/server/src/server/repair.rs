@@ -106,20 +106,13 @@ pub(super) async fn rejoin(wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
     let is_empty = || directory.contents().is_ok_and(|contents| contents.is_empty());
     let joined = wait.until_admitted(&remembered, &is_empty).await?;
     let Some(joined) = joined.map_err(|cause| damage.unrepaired(refusal(config, cause)))? else { return Ok(None) };
-    if let Some(missing_bytes) = directory.missing_space() {
-        warn!(
-            missing_bytes,
-            "the disk may be too small for a second store: free some space. The other members have all data, so the \
-             folders `damaged.*` in the data directory can be deleted"
-        );
-    }
-    // A member that keeps its log also keeps its damaged store, until `Stores::adopt` has a complete new one.
-    if matches!(damage.finding(), Some(Damage::Conflict { .. })) {
+    // A member that keeps its log also keeps its damaged store, until it has a new one or needs the room.
+    if let Some(KeptLog { floor, .. }) = joined.kept_log {
+        directory.note_floor((floor.term, floor.index))?;
+    } else if matches!(damage.finding(), Some(Damage::Conflict { .. })) {
         directory.note_lost_writes()?;
         directory.set_aside(&joined)?;
-    } else if joined.kept_log.is_none()
-        && let Some(folder) = directory.set_aside(&joined)?
-    {
+    } else if let Some(folder) = directory.set_aside(&joined)? {
         warn!(folder = %folder.display(), "moved the damaged data aside. Keep it until you have found the cause: if other members have lost data \
              too, it may have writes that the cluster lacks");
     }

@@ -4,6 +4,7 @@
 //! - `outgoing.rs`: sends a whole store to a member that the log can't bring up to date.
 //! - `fetch.rs`: asks for a store while this member has only its log.
 //! - `received_store.rs`: a store received from another member, until it is in use.
+//! - `room.rs`: deletes a damaged store if the new one doesn't fit beside it.
 //! - `event.rs`: messages and events for the driver of the replica.
 //! - `calls.rs`: calls other members.
 //! - `lineage.rs`: keeps members of different lineages apart.
@@ -19,6 +20,7 @@ mod link;
 mod outgoing;
 mod received_store;
 mod rejections;
+mod room;
 mod witnesses;
 
 use std::collections::BTreeMap;
@@ -31,7 +33,7 @@ use stentor_proto::peerpb::MembersResponse;
 use stentor_proto::storagepb::MemberRecord;
 use stentor_raft::Message;
 use stentor_state::Store;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
@@ -58,6 +60,8 @@ pub(crate) struct Peers {
     /// Tasks that send a store, by receiver.
     snapshots: Mutex<BTreeMap<u64, AbortOnDropHandle<()>>>,
     pub(crate) rejections: Rejections,
+    /// Notified when a received store didn't fit on the disk.
+    pub(crate) lacks_room: Notify,
     /// Time of the last search for an unknown member. One search serves all waiting callers, since any caller can claim
     /// to be a new member.
     last_look: tokio::sync::Mutex<Option<Instant>>,
@@ -77,6 +81,7 @@ impl Peers {
             }),
             local,
             held_in_log,
+            lacks_room: Notify::new(),
             links: Mutex::default(),
             snapshots: Mutex::default(),
             last_look: tokio::sync::Mutex::default(),

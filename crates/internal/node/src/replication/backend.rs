@@ -121,7 +121,8 @@ impl dyn Backend {
         }
     }
 
-    /// Asks another member to hash its data up to `revision`, after it has applied the given entry.
+    /// Asks another member to hash its data up to `revision`, after it has applied the given entry. Revision 0 stands
+    /// for all acknowledged writes.
     pub(crate) async fn hash_report(&self, of: u64, revision: i64, applied: u64) -> Result<HashKvResponse, Status> {
         match self.call(of, Request::HashKv(HashKvRequest { revision, applied })).await? {
             Response::HashKv(answer) => Ok(answer),

@@ -111,9 +111,10 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
     driver.elect_alone(&mut applier)?;
     driver.begin_lineage_alone(&mut applier)?;
     let fetch = driver.replica.lacks_store().then(|| ("fetch", peers.clone().fetch_store().boxed()));
+    let room = ("room", peers.clone().make_room(applier.received.clone()).boxed());
     let tasks = Box::new(|node: Arc<Node>| {
         let publish = ("publish", node.membership.clone().publish().boxed());
-        [publish].into_iter().chain(fetch).collect()
+        [publish, room].into_iter().chain(fetch).collect()
     });
     Ok(Replication { handle, peers: Some(peers), driver: driver.run(stop).boxed(), applier, tasks })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
-use stentor_mvcc::engine::Engine;
+use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::snapshot::{RestoreError, Restored};
 use stentor_state::snapshot::{RestoreOptions, restore};
 use tokio::sync::mpsc;
@@ -21,6 +21,8 @@ const MAX_WAITING_CHUNKS: usize = 4;
 
 /// Maximum time between two chunks. Only one store is received at a time, so a silent sender must not block the others.
 const PIECE_TIME: Duration = Duration::from_secs(60);
+
+const NO_ROOM: &str = "there is no room for the received store";
 
 type Chunks<'a> = BoxStream<'a, Result<Bytes, Status>>;
 
@@ -67,8 +69,17 @@ pub(crate) async fn receive(
     filled.map_err(refused)
 }
 
-fn refused(error: RestoreError) -> Status {
-    Status::internal(format!("can't use the received store: {error}"))
+/// Returns the status for a store that can't be used.
+pub(crate) fn refused(error: impl Into<RestoreError>) -> Status {
+    match error.into() {
+        error @ RestoreError::Engine(EngineError::Full(_)) => Status::resource_exhausted(format!("{NO_ROOM}: {error}")),
+        error => Status::internal(format!("can't use the received store: {error}")),
+    }
+}
+
+/// Returns whether a store was [`refused`] because the disk is full. A connection has other resources to exhaust.
+pub(crate) fn lacks_room(status: &Status) -> bool {
+    status.message().starts_with(NO_ROOM)
 }
 
 /// Received chunks as a blocking byte stream.

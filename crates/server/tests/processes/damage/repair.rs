@@ -1,15 +1,20 @@
 //! Repairs: what they wait for, and what they leave behind.
 
 use std::fs;
+use std::path::PathBuf;
 
-use stentor_harness::process::{Peer, READY, Server};
+use rand::SeedableRng as _;
+use rand::distr::{Alphanumeric, SampleString as _};
+use rand::rngs::StdRng;
+use stentor_harness::process::{Peer, READY, Server, disk};
 use stentor_harness::skip;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::Code;
 
-use super::files::{Harm, Part, named};
+use super::files::{Harm, Part, named, truncate_log};
 use super::{QUICK, Written, connect, replace, set_aside, start_three, stentor};
 use crate::harness::get;
+use crate::processes::resources::prepare_with_shell;
 use crate::processes::{http_get, preload, stop};
 
 const WAITING: &str = "the repair needs intact members";
@@ -109,5 +114,51 @@ async fn members_that_wait_for_a_repair_read_their_files_again() {
             written.put(member, 0).await;
             written.is_served_by(member).await;
         }
+    }
+}
+
+#[tokio::test]
+async fn a_repair_without_room_deletes_the_damaged_store_once_a_majority_is_intact() {
+    let flags = match disk::unshare_flags() {
+        Ok(flags) => flags,
+        Err(error) => return skip(&error.to_string()),
+    };
+    for part in [Part::Current, Part::Segment] {
+        let mut three = start_three();
+        let value = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(1), 1 << 20);
+        for key in 0..24 {
+            Written::default().put_value(&three[0], key, value.clone()).await;
+        }
+        // Later writes keep the answers small, and leave the large values in the history.
+        let mut written = Written::default();
+        for key in 0..24 {
+            written.put(&three[0], key).await;
+        }
+        stop(&mut three[0]).await;
+        let data = three[0].data_dir();
+        truncate_log(&data);
+        part.damage(&data, Harm::Flip);
+        let keeps_log = matches!(part, Part::Current);
+        if keeps_log {
+            three[2].kill();
+        }
+
+        let mount = three[0].path("disk");
+        fs::create_dir(&mount).unwrap();
+        three[0].set_data_dir(mount.join("data"));
+        three[0].wrapper = ["unshare"].iter().chain(flags).map(ToString::to_string).collect();
+        let (data, mount) = (data.display(), mount.display());
+        let size = format!("$(($(du -sm --apparent-size '{data}' | cut -f1) + 16))m");
+        let commands = format!("mount -t tmpfs -o size={size} stentor '{mount}' && cp -a '{data}' '{mount}/data'");
+        prepare_with_shell(&mut three[0], &commands);
+        three[0].spawn().unwrap();
+        if keeps_log {
+            three[0].wait_for_log("No space left").unwrap();
+            assert!(PathBuf::from(format!("/proc/{}/root{mount}/data/store", three[0].pid().unwrap())).exists());
+            three[2].spawn().unwrap();
+        }
+        three[0].wait_for_log(READY).unwrap();
+        written.is_served_by(&mut three[0]).await;
+        assert_eq!(three[0].logged("deleted the damaged store"), 1, "{}", three[0].log_tail());
     }
 }
