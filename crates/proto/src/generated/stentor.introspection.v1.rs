@@ -573,7 +573,7 @@ pub struct DiagnosticsResponse {
     pub certificates: ::prost::alloc::vec::Vec<CertificateFile>,
     #[prost(bool, tag = "8")]
     pub compacts_automatically: bool,
-    /// end of the last compaction since the member started
+    /// time of the last requested compaction since the member started
     #[prost(uint64, tag = "9")]
     pub compacted_unix_ms: u64,
     /// time between scheduled snapshots; 0 if there are none
@@ -604,6 +604,9 @@ pub struct DiagnosticsResponse {
     /// what slows the database of the journal down; empty if nothing is known to
     #[prost(string, tag = "19")]
     pub journal_warning: ::prost::alloc::string::String,
+    /// folders with writes that the cluster has continued without
+    #[prost(string, repeated, tag = "20")]
+    pub lost_writes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// An address on which a member listens.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
