@@ -54,7 +54,7 @@ use args::Asked;
 use error::usage;
 use values::Values;
 
-/// Whether authentication is enabled.
+/// State of authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthState {
     /// Clients must log in.

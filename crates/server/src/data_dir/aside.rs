@@ -22,7 +22,7 @@ pub(super) const PREFIX: &str = "damaged.";
 /// Prefix instead of [`PREFIX`] if the files are intact, and have writes that the cluster has continued without.
 pub(super) const LOST_WRITES: &str = "lost-writes.";
 
-/// What the file `member` says about such files. It gives the folder its name even after an interruption, and keeps a
+/// Note in the file `member` of such data. It gives the folder its name even after an interruption, and keeps a
 /// server from starting there without a salvage.
 pub(super) const LOST_WRITES_NOTE: &str = "the cluster has continued without some of these writes";
 

@@ -87,7 +87,7 @@ pub(crate) struct Salvaged {
 }
 
 impl Salvaged {
-    /// Returns whether somebody may regain access that was taken away. An unreadable entry may have been anything.
+    /// Returns whether a client may regain access that was taken away. An unreadable entry may have been anything.
     pub(crate) fn may_change_access(&self) -> bool {
         !self.is_complete || self.losses.has_lost_records
     }

@@ -223,7 +223,7 @@ impl Run {
         self.settle_in_new_lineage(before)
     }
 
-    /// Most members can't read their logs when they start. Nobody restarts them after that has passed.
+    /// Most members can't read their logs when they start. They aren't restarted after that has passed.
     fn read_errors(&mut self) -> Result<(), String> {
         self.world.lock().reached.rollback_read_errors += 1;
         let before = lineage(&self.world.lock());
@@ -244,7 +244,7 @@ impl Run {
         self.settle_in_same_lineage(before)
     }
 
-    /// Nothing passes between the members for a few seconds, while clients write.
+    /// All links between the members are silent for a few seconds, while clients write.
     fn blackout(&mut self) -> Result<(), String> {
         self.world.lock().reached.rollback_blackouts += 1;
         let before = lineage(&self.world.lock());

@@ -116,7 +116,7 @@ pub struct Rejoin<'a> {
     next_line: Instant,
 }
 
-/// Unlike a member that has no data yet, one that says this lets nobody create a cluster.
+/// Returns the answer of an empty member that has had data. Unlike that of a new one, it doesn't allow a new cluster.
 pub(super) fn lost_data(cluster_id: u64, member_id: u64) -> String {
     format!("stentor: member {member_id:x} of cluster {cluster_id:x} has lost all its data")
 }

@@ -245,7 +245,7 @@ impl Judge {
         others.map(required).max().unwrap_or_default()
     }
 
-    /// Returns whether all other voters have answered. Most must have a log: otherwise nobody can be elected, and the
+    /// Returns whether all other voters have answered. Most must have a log: otherwise no leader can be elected, and the
     /// empty disks may yet turn out to be unmounted ones.
     pub(crate) fn hears_all(&self) -> bool {
         let can_elect = self.empty.is_empty() || self.is_majority(|voter| self.is_present(voter));

@@ -67,7 +67,7 @@ pub struct Local {
 
 impl Local {
     /// Returns the time of the last compaction that this run has applied, in milliseconds since 1970, or 0. The one with
-    /// which a lineage begins doesn't count, since nobody has asked for it.
+    /// which a lineage begins doesn't count, since it wasn't requested.
     pub fn compacted_unix_ms(&self) -> u64 {
         self.progress.compacted_unix_ms()
     }
