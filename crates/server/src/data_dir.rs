@@ -35,6 +35,7 @@ use stentor_state::Store;
 use stentor_state::snapshot::{self, RestoreOptions};
 use tracing::{info, warn};
 
+pub(crate) use self::aside::lost_writes;
 pub(crate) use self::cache::Cache;
 pub(crate) use self::contents::Contents;
 pub(crate) use self::copy::CopyDir;
@@ -178,6 +179,12 @@ impl DataDir {
         if old.damage.is_some() { Ok(()) } else { self.write(&MemberFile { damage: Some(damage.to_string()), ..old }) }
     }
 
+    /// Notes that the data has writes that the cluster lacks, right before it is [set aside](DataDir::set_aside).
+    pub(crate) fn note_lost_writes(&self) -> Result<(), DataDirError> {
+        // A salvage of the folder must not be sent to the log of the repaired member.
+        self.write(&MemberFile { damage: Some(aside::LOST_WRITES_NOTE.to_owned()), wal_dir: None, ..self.read()? })
+    }
+
     /// Returns the member that damaged data belongs to. Returns `None` if neither the file `identity` nor the store says
     /// so, or if they contradict each other: either may be a copy from elsewhere.
     pub(crate) fn ownership(&self) -> Result<Option<Ownership>, DataDirError> {
@@ -206,11 +213,14 @@ impl DataDir {
         aside::is_any_open(&self.path).map_err(|cause| self.failed(cause))
     }
 
-    /// Returns how many bytes the disk lacks for a second store of the same size, as far as that is known.
-    pub(crate) fn missing_space(&self) -> Option<u64> {
-        let files = fs::read_dir(stores::present(&self.path).ok()?).ok()?;
-        let needed: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
-        needed.checked_sub(files::free_bytes(&self.path)?).filter(|bytes| *bytes > 0)
+    /// Copies the floor of a damaged store to the file `identity`, since the store may be deleted before another has it.
+    pub(crate) fn note_floor(&self, floor: (u64, u64)) -> Result<(), DataDirError> {
+        let mut file = self.read()?;
+        let Some(member) = file.member.as_mut().filter(|it| it.floor.unwrap_or_default() < floor) else {
+            return Ok(());
+        };
+        member.floor = Some(floor);
+        self.write(&file)
     }
 
     /// Moves the data into a new folder, after the member was allowed to rejoin its cluster. Returns the folder, unless
@@ -285,6 +295,7 @@ pub(crate) fn holds_data(name: &str) -> bool {
     [LOG, SNAPSHOT, TAKEN, RESTORING, history::HISTORY, history::SET_ASIDE, salvage::WORK, OWN_DIRECTORY]
         .contains(&name)
         || name.starts_with(aside::PREFIX)
+        || name.starts_with(aside::LOST_WRITES)
         || stores::is_part(name)
         || stentor_raft::log::is_log_file(name)
 }

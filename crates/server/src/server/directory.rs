@@ -11,7 +11,8 @@ use tonic::async_trait;
 use tracing::{error, warn};
 
 use super::data::{Data, Opened};
-use super::{Failure, Host, repair};
+use super::wait::Wait;
+use super::{Failure, repair};
 use crate::config::Config;
 use crate::data_dir::{self, Cache, Contents, DataDir, DataDirError, Ownership};
 
@@ -40,7 +41,7 @@ impl Data for Directory {
         if config.node.force_new_cluster
             && let Some(member) = directory.contents()?.ownership()
         {
-            stentor_node::ensure_no_majority(&member.others, dialer, member.cluster_id.0).await?;
+            stentor_node::ensure_no_majority(&config.node, &member.others, dialer, member.cluster_id.0).await?;
         }
         Ok(Opened {
             is_unclaimed: data_dir::is_unclaimed(&storage)?,
@@ -54,16 +55,10 @@ impl Data for Directory {
         Ok(directory.open_log(engine, config.node.cache_bytes)?)
     }
 
-    async fn rejoin(
-        &mut self,
-        config: &Config,
-        dialer: &Dialer,
-        host: &Host,
-        damage: &Failure,
-    ) -> Result<Option<Joined>, Failure> {
+    async fn rejoin(&mut self, wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
         // The repair locks the directory itself, which fails while this lock exists.
         self.of_raft = None;
-        repair::rejoin(config, dialer, host, damage).await
+        repair::rejoin(wait).await
     }
 
     async fn open_cache(&mut self, config: &Config, is_damaged: bool) -> Result<Storage, Failure> {
@@ -94,9 +89,12 @@ impl Data for Directory {
         recorded.inspect_err(|error| warn!(%error, "can't update the file `identity`")).is_ok()
     }
 
-    async fn keep_recording(&self, node: &Node) -> Infallible {
+    async fn keep_recording(&self, config: &Config, node: &Node) -> Infallible {
         let mut recorded = None;
+        // No such folder appears while the member runs, so an ordinary one looks only once.
+        let mut has_lost_writes = true;
         loop {
+            has_lost_writes = has_lost_writes && report_lost_writes(config, node).await;
             sleep(RECORD_INTERVAL).await;
             let current = Some(Ownership::of(node));
             if current != recorded && self.record(node) {
@@ -118,4 +116,19 @@ impl Data for Directory {
             error!(%error, "can't note the damage in the cache: a later start may not notice it at once");
         }
     }
+}
+
+/// Reports the folders with writes that the cluster has lost. Returns false if there are certainly none.
+async fn report_lost_writes(config: &Config, node: &Node) -> bool {
+    let path = config.data_dir.clone();
+    let Ok(Ok(folders)) = tokio::task::spawn_blocking(move || data_dir::lost_writes(&path)).await else { return true };
+    let was_reported = node.local.metrics.corruption.lost_writes.set(folders.len() as i64) > 0;
+    for folder in folders.iter().filter(|_| !was_reported) {
+        error!(
+            folder = %folder.display(),
+            help = "keep it, and see `Get lost writes back` in docs/guides/recovery.md",
+            "this folder may have the only copy of acknowledged writes, which the cluster has continued without"
+        );
+    }
+    !folders.is_empty()
 }

@@ -30,9 +30,24 @@ async fn fill(server: &Server, keys: impl IntoIterator<Item = i64>) {
 /// Returns a killed server with [`KEYS`] keys, which are only in its log.
 async fn killed(flags: &[&str]) -> Server {
     let mut server = start(flags);
+    keep_store(&mut server).await;
+    server.restart().unwrap();
     fill(&server, 1..=KEYS).await;
-    server.kill();
+    kill_before_flush(&mut server);
     server
+}
+
+/// Stops a server, and copies its store for [`kill_before_flush`].
+async fn keep_store(server: &mut Server) {
+    stop(server).await;
+    shell(&format!("cp -a {}/store {}", server.data_dir().display(), server.path("kept").display())).unwrap();
+}
+
+/// Kills a server, and undoes any flush since [`keep_store`].
+fn kill_before_flush(server: &mut Server) {
+    server.kill();
+    fs::remove_dir_all(server.data_dir().join("store")).unwrap();
+    fs::rename(server.path("kept"), server.data_dir().join("store")).unwrap();
 }
 
 /// Flips a bit in the log's entry for the `n`th key.
@@ -66,14 +81,18 @@ fn shell(command: &str) -> Result<String, String> {
 }
 
 fn salvage(server: &Server, flags: &str) -> Result<String, String> {
-    shell(&format!("stentor salvage --data-dir {} {flags}", server.data_dir().display()))
+    shell(&format!("stentor salvage --accept-auth-off --data-dir {} {flags}", server.data_dir().display()))
 }
 
 /// Starts a damaged server, and runs the command that it names.
 async fn follow_advice(server: &mut Server) -> Result<String, String> {
     let refusal = refusal(server).await.to_string();
     let command = refusal.split('`').find(|part| part.starts_with("stentor salvage"));
-    shell(command.unwrap_or_else(|| panic!("no advice: {refusal}")))
+    let command = command.unwrap_or_else(|| panic!("no advice: {refusal}"));
+    shell(command).or_else(|error| match error.split_once("run the command again with") {
+        Some((_, flag)) => shell(&format!("{command} {flag}")),
+        None => Err(error),
+    })
 }
 
 /// Checks that exactly the first `keys` keys were saved, and that the server continues with them in a new lineage.
@@ -111,6 +130,7 @@ async fn a_damaged_log_is_kept_aside_and_its_beginning_is_saved() {
         let segment = fs::read(log.join(SEGMENT)).unwrap();
         let report = follow_advice(&mut server).await.unwrap();
         assert!(report.contains(&format!("up to revision {damaged},")) && report.contains("are lost"), "{report}");
+        assert_eq!(report.contains("Lost: 13 entries of the log"), damaged == 8, "{report}");
         assert!(files(&server.data_dir()).values().any(|file| *file == segment), "the damaged file is gone");
         assert_saved(&mut server, &report, damaged - 1).await;
     }
@@ -240,9 +260,12 @@ async fn intact_running_and_missing_data_is_left_alone() {
 #[tokio::test]
 async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     let mut servers = Server::start_cluster(stentor(), 2, &[]).unwrap();
+    keep_store(&mut servers[0]).await;
+    servers[0].restart().unwrap();
     fill(&servers[0], 1..=KEYS).await;
     servers.iter_mut().for_each(Server::kill);
     let server = &mut servers[0];
+    kill_before_flush(server);
     flip(&server.data_dir().join("log"), KEYS);
     let before = files(&server.data_dir());
     let refusal = salvage(server, "").unwrap_err();
@@ -250,4 +273,28 @@ async fn a_member_of_a_cluster_is_salvaged_only_by_force() {
     assert!(files(&server.data_dir()) == before);
     let report = salvage(server, "--force").unwrap();
     assert_saved(server, &report, KEYS - 1).await;
+}
+
+#[tokio::test]
+async fn the_access_that_results_from_a_loss_must_be_accepted() {
+    for (damaged, state, wrong_flag) in [(1, "be OFF", "--accept-auth-on"), (2, "be on", "--accept-auth-off")] {
+        let mut server = start(&["--bcrypt-cost=4"]);
+        keep_store(&mut server).await;
+        server.restart().unwrap();
+        let ctl = |command: &str| shell(&format!("stentorctl --endpoints {} {command}", server.endpoint())).unwrap();
+        ctl("user add root:secret");
+        fill(&server, [1]).await;
+        ctl("auth enable");
+        ctl(&format!("--user root:secret put k002 '{}'", value(2)));
+        kill_before_flush(&mut server);
+        flip(&server.data_dir().join("log"), damaged);
+        let before = files(&server.data_dir());
+        for flag in ["", wrong_flag] {
+            let refusal =
+                shell(&format!("stentor salvage --data-dir {} {flag}", server.data_dir().display())).unwrap_err();
+            assert!(refusal.contains(state) && refusal.contains(r#"User "root""#), "{refusal}");
+            assert!(files(&server.data_dir()) == before);
+        }
+        assert!(follow_advice(&mut server).await.unwrap().contains(state));
+    }
 }

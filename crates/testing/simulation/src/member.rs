@@ -17,7 +17,7 @@ use stentor_proto::storagepb::Identity;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_server::ErrorKind;
 use stentor_server::config::Config;
-use stentor_server::instance::Instance;
+use stentor_server::instance::{Instance, ServePeers};
 use stentor_server::member::Member;
 use stentor_transport::{Accepted, Listener};
 use tokio::sync::Notify;
@@ -31,9 +31,6 @@ use crate::world::{Role, Settings, World, now};
 const PORT: u16 = 2379;
 /// Members listen on both ports, and advertise one or both.
 const PEER_PORTS: [u16; 2] = [2380, 2381];
-
-/// Same as in the server's process.
-const HAND_OVER_TIME: Duration = Duration::from_millis(500);
 
 /// Correct time at the start of a run, in milliseconds since the Unix epoch.
 const START_TIME_MS: u64 = 1_700_000_000_000;
@@ -172,7 +169,11 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     let adapt = |storage| Storage { received: received.clone(), ..storage };
     let last_repair = identity(&disks).and_then(|identity| identity.repair);
     let was_damaged = damage.is_some();
-    let server = match Instance::start(&disks, &config, environment, damage, &adapt).await {
+    let serve_peers = early.as_ref().map(|(_, peers)| -> ServePeers {
+        let peers = peers.clone();
+        Box::new(move |server, app| peers.iter().for_each(|peer| server.serve(peer.clone(), app.clone())))
+    });
+    let server = match Instance::start_answering(&disks, &config, environment, damage, &adapt, serve_peers).await {
         Ok(server) => server,
         // The contacted member may not know of the addition yet.
         Err(error) if error.kind() == ErrorKind::Join => return Ok(Exit::NotJoined),
@@ -281,7 +282,7 @@ async fn diverged(node: &Node) -> JournalError {
 async fn listen() -> io::Result<(Network, Vec<Network>)> {
     let mut peers = Vec::new();
     for port in PEER_PORTS {
-        peers.push(Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?));
+        peers.push(Network(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?.into()));
     }
     Ok((Network::for_clients().await?, peers))
 }
@@ -296,7 +297,7 @@ async fn hand_over(world: &World, number: usize, member: &Member) {
     let node = &member.node;
     let leads = || node.leadership.leader() == Some(node.identity().member_id);
     let led = leads();
-    node.leadership.hand_over(HAND_OVER_TIME).await;
+    node.leadership.hand_over(node.local.settings.hand_over_time()).await;
     let mut state = world.lock();
     state.reached.hand_overs += u64::from(led && !leads());
     state.trace_event(now(), format_args!("m{number} has stopped gracefully; was the leader: {led}"));
@@ -388,12 +389,13 @@ pub(crate) fn environment(seed: u64, clock_ms: Arc<AtomicI64>) -> Environment {
 }
 
 /// Accepts connections from the simulated network.
-pub(crate) struct Network(TcpListener);
+#[derive(Clone)]
+pub(crate) struct Network(Arc<TcpListener>);
 
 impl Network {
     /// Listens on the port for clients.
     pub(crate) async fn for_clients() -> io::Result<Network> {
-        TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await.map(Network)
+        TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await.map(Arc::new).map(Network)
     }
 }
 

@@ -12,8 +12,8 @@ use tonic::Status;
 use tracing::warn;
 
 use super::bootstrap::{BEFORE_FIRST, Joined, several_members};
-use super::join::{JoinError, ask_in_time, changes, check, check_version, had_data, is_own};
-use super::rejoin::{LOG_INTERVAL, RejoinError, Remembered, rejoin};
+use super::join::{JoinError, ask_unless_etcd, changes, check, check_version, had_data, is_own};
+use super::rejoin::{LOG_INTERVAL, Rejoin, RejoinError, Remembered, lost_data};
 use crate::dial::Dialer;
 use crate::integrity::Damage;
 use crate::settings::Settings;
@@ -27,6 +27,11 @@ pub fn without_data(settings: &Settings) -> Status {
 /// The ids show who has answered, since an outdated address may lead to another member or cluster.
 fn no_data(cluster_id: u64, member_id: u64) -> String {
     format!("stentor: member {member_id:x} of cluster {cluster_id:x} has no data yet")
+}
+
+/// Returns whether `status` is the answer of the member with these ids, and says that it has neither a store nor a log.
+pub(crate) fn says_empty(status: &Status, cluster_id: u64, member_id: u64) -> bool {
+    [no_data, lost_data].iter().any(|text| status.message() == text(cluster_id, member_id))
 }
 
 /// Waits until it is certain whether the cluster of a member without data exists. Returns the cluster that has admitted
@@ -49,7 +54,7 @@ pub fn create_or_join<'a>(
             let mut calls = Vec::new();
             for member in members.iter().filter(|member| member.id != own.member_id) {
                 let urls = settings.initial_cluster.get(&member.name).into_iter().flatten();
-                calls.extend(urls.map(|url| call(member, url, dialer)));
+                calls.extend(urls.map(|url| call(settings, member, url, dialer)));
             }
             let answers: Result<Vec<_>, _> = join_all(calls).await.into_iter().collect();
             let reason = match judge(settings, &own, answers?) {
@@ -73,8 +78,13 @@ pub fn create_or_join<'a>(
 /// A member of `--initial-cluster`, and what one of its URLs has answered.
 type Answer<'a> = (&'a MemberRecord, Result<MembersResponse, Status>);
 
-async fn call<'a>(member: &'a MemberRecord, url: &Url, dialer: &Dialer) -> Result<Answer<'a>, JoinError> {
-    Ok((member, ask_in_time(url, dialer).await?))
+async fn call<'a>(
+    settings: &Settings,
+    member: &'a MemberRecord,
+    url: &Url,
+    dialer: &Dialer,
+) -> Result<Answer<'a>, JoinError> {
+    Ok((member, ask_unless_etcd(settings, url, dialer).await?))
 }
 
 #[derive(Debug)]
@@ -131,7 +141,7 @@ async fn enter(
         return Err(JoinError::Damaged(Damage::Empty));
     }
     // The member is probably just late. But it may have voted before the others learned that it runs, so it needs a floor.
-    match rejoin(settings, dialer, &Remembered::default()).await {
+    match Rejoin::new(settings, dialer, &Remembered::default()).finish().await {
         // Every majority includes the other voter, which therefore has all that was committed.
         Err(RejoinError::TooFewVoters { .. }) => check(settings, answer).map(Ok),
         joined => Ok(joined.map(|joined| Joined { is_repair: false, ..joined })),

@@ -111,9 +111,10 @@ pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
     driver.elect_alone(&mut applier)?;
     driver.begin_lineage_alone(&mut applier)?;
     let fetch = driver.replica.lacks_store().then(|| ("fetch", peers.clone().fetch_store().boxed()));
+    let room = ("room", peers.clone().make_room(applier.received.clone()).boxed());
     let tasks = Box::new(|node: Arc<Node>| {
         let publish = ("publish", node.membership.clone().publish().boxed());
-        [publish].into_iter().chain(fetch).collect()
+        [publish, room].into_iter().chain(fetch).collect()
     });
     Ok(Replication { handle, peers: Some(peers), driver: driver.run(stop).boxed(), applier, tasks })
 }
@@ -364,6 +365,10 @@ impl Driver {
             Event::Unreachable(id) => {
                 self.replica.unreachable(id);
                 self.weigh(Some(Evidence::Absent(id)))?;
+            }
+            Event::Empty(id) => {
+                self.replica.unreachable(id);
+                self.weigh(Some(Evidence::Empty(id)))?;
             }
             Event::SnapshotSent(id, delivered) => self.replica.snapshot_sent(id, delivered),
             Event::Transfer(to) => self.replica.transfer_leader(to),
