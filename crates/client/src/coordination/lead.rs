@@ -46,7 +46,7 @@ impl Campaign {
     /// ```
     ///
     /// The function may be interrupted at any `.await` and called again, so its work should be idempotent. A
-    /// [controller](crate::controller) does the same for each key of a collection.
+    /// controller does the same for each key of a collection.
     ///
     /// The leadership ends with the future of the function. Tasks that the function has spawned must end then too: a
     /// clone of the [`Leadership`] doesn't keep it.
