@@ -4,8 +4,10 @@ use std::cell::Cell;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
 use tokio::task::coop::has_budget_remaining;
+use tokio::time::Instant;
 
 /// The connection on which a request has arrived, available as an extension of every request.
 ///
@@ -52,6 +54,9 @@ impl Default for ClientId {
 /// A response whose client takes data is polled again in fewer rounds than this, even if flushes are delayed.
 pub(crate) const BLOCKED_ROUNDS: u64 = 4;
 
+/// Limits for how long a connection is known for one long pause.
+const MAX_PAUSED: Duration = Duration::from_secs(10);
+
 tokio::task_local! {
     static ACCOUNT: WorkAccount;
 }
@@ -67,6 +72,10 @@ pub struct WorkAccount {
     progress: Arc<AtomicUsize>,
     rounds: Cell<u64>,
     is_late: Cell<bool>,
+    /// Since when the socket is full.
+    full_since: Cell<Option<Instant>>,
+    /// When it last took data again, with the [pauses](WorkAccount::paused) up to then.
+    resumed: Cell<Option<(Instant, Duration)>>,
 }
 
 impl WorkAccount {
@@ -104,6 +113,35 @@ impl WorkAccount {
         }
     }
 
+    /// Returns for how long the client of the current connection has lately read nothing. A pause is forgotten in twice
+    /// its time. Unlike [`WorkAccount::was_blocked_since`], this shows before the buffers of a stream are full.
+    pub fn paused() -> Duration {
+        let paused = |account: &WorkAccount| {
+            let full_since = account.full_since.get().unwrap_or_else(Instant::now);
+            let earlier = account.resumed.get().map(|(at, paused)| paused.saturating_sub((full_since - at) / 2));
+            (earlier.unwrap_or_default() + full_since.elapsed()).min(MAX_PAUSED)
+        };
+        ACCOUNT.try_with(paused).unwrap_or_default()
+    }
+
+    /// Records that the socket of the current connection takes no data.
+    pub(crate) fn pause() {
+        if has_budget_remaining() {
+            let _ =
+                ACCOUNT.try_with(|account| account.full_since.update(|since| since.or_else(|| Some(Instant::now()))));
+        }
+    }
+
+    /// Records that the socket has taken data.
+    pub(crate) fn resume() {
+        let _ = ACCOUNT.try_with(|account| {
+            if account.full_since.get().is_some() {
+                account.resumed.set(Some((Instant::now(), WorkAccount::paused())));
+                account.full_since.set(None);
+            }
+        });
+    }
+
     /// Keeps the current connection from yielding its CPU the next time, since it has late events to send.
     pub fn hurry() {
         let _ = ACCOUNT.try_with(|account| account.is_late.set(true));
@@ -129,6 +167,24 @@ impl WorkAccount {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_is_forgotten_in_twice_its_time() {
+        let steps: [(fn(), _, _); 4] = [
+            (WorkAccount::pause, 4, 4),
+            (WorkAccount::resume, 6, 1),
+            (WorkAccount::pause, 60, 10),
+            (WorkAccount::resume, 20, 0),
+        ];
+        let connection = async {
+            for (step, seconds, paused) in steps {
+                step();
+                tokio::time::advance(Duration::from_secs(seconds)).await;
+                assert_eq!(WorkAccount::paused(), Duration::from_secs(paused));
+            }
+        };
+        WorkAccount::scope(ClientId::default(), connection).await;
+    }
 
     #[test]
     fn an_ipv6_network_is_one_address() {

@@ -105,6 +105,8 @@ impl Lag {
                 cursor: stream.live_cursor(),
                 tip,
             };
+            // The interval adds its own part of the pauses.
+            busy.lateness.excuse(WorkAccount::paused().saturating_sub(delivery.blocked));
             let price = busy.lateness.observe(delivery);
             busy.report(price, stream, service);
         }

@@ -53,6 +53,11 @@ impl Lateness {
         !self.late.is_zero()
     }
 
+    /// Blames at least this much of the lag on the client.
+    pub fn excuse(&mut self, paused: Duration) {
+        self.excused = self.excused.max(paused);
+    }
+
     /// Adds an interval. Returns the price to report, if the stream is late or has just ceased to be.
     pub fn observe(&mut self, Delivery { elapsed, blocked, queued, events, cursor, tip }: Delivery) -> Option<Backlog> {
         self.now += elapsed;

@@ -14,7 +14,7 @@ use crate::state::ConnectionState;
 use crate::wire::frames::{self, FrameScanner, PREFACE};
 use crate::wire::inbound::Inbound;
 use crate::wire::pings::PingRule;
-use crate::{ByteStream, Charge};
+use crate::{ByteStream, Charge, WorkAccount};
 
 /// GOAWAY frame with the error ENHANCE_YOUR_CALM and the text `too_many_pings`, which makes gRPC clients ping less
 /// often. The last stream id is the maximum, so the frame refuses none of the open streams.
@@ -167,8 +167,10 @@ impl ServerIo {
         while !self.gathered.is_empty() {
             let Poll::Ready(written) = Pin::new(&mut self.stream).poll_write(cx, &self.gathered) else {
                 self.backlog.get_or_insert_with(|| self.state.account.for_response());
+                WorkAccount::pause();
                 return Poll::Pending;
             };
+            WorkAccount::resume();
             match written? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.gathered.advance(written),
