@@ -228,7 +228,11 @@ impl DataDir {
     pub(crate) fn set_aside(&self, joined: &Joined) -> Result<Option<PathBuf>, DataDirError> {
         let identity = Identity { cluster_id: joined.cluster_id, member_id: joined.member_id, ..Identity::default() };
         let next = MemberFile { member: Some(Ownership::new(&identity, &joined.members)), ..MemberFile::default() };
-        aside::set_aside(&self.path, &self.log_path, &next).map_err(|cause| self.failed(cause))
+        let folder = aside::set_aside(&self.path, &self.log_path, &next).map_err(|cause| self.failed(cause))?;
+        if folder.is_some() {
+            aside::mark_unfinished(&self.path, folder.as_deref()).map_err(|cause| self.failed(cause))?;
+        }
+        Ok(folder)
     }
 
     pub(crate) fn contents(&self) -> Result<Contents, DataDirError> {

@@ -29,6 +29,9 @@ pub(super) const LOST_WRITES_NOTE: &str = "the cluster has continued without som
 /// Name of the folder until it is complete.
 pub(super) const MOVING: &str = "damaged.moving";
 
+/// An empty file in the folder of a repair that has yet to receive a store.
+const UNFINISHED: &str = "repair-unfinished";
+
 /// Returns the folders of earlier repairs, oldest first.
 pub(super) fn earlier(path: &Path) -> io::Result<Vec<PathBuf>> {
     let is_earlier = |name: &String| name.starts_with(PREFIX) && name != MOVING;
@@ -89,23 +92,35 @@ pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Resul
     Ok(Some(path.join(name)))
 }
 
-/// Moves only these stores into a new folder, as far as they still exist.
-pub(super) fn set_stores_aside(path: &Path, stores: &[PathBuf]) -> io::Result<()> {
+/// Moves only these stores into a new folder, as far as they still exist. Returns the folder, if there were any.
+pub(super) fn set_stores_aside(path: &Path, stores: &[PathBuf]) -> io::Result<Option<PathBuf>> {
     let mut left = names(path)?;
     left.retain(|name| stores.contains(&path.join(name)));
-    if !left.is_empty() {
-        let folder = path.join(new_name(PREFIX));
-        move_all(&left, path, &folder)?;
-        tracing::warn!(folder = %folder.display(), "moved the damaged store aside. Keep it until you have found the cause");
+    if left.is_empty() {
+        return Ok(None);
     }
-    Ok(())
+    let folder = path.join(new_name(PREFIX));
+    move_all(&left, path, &folder)?;
+    tracing::warn!(folder = %folder.display(), "moved the damaged store aside. Keep it until you have found the cause");
+    Ok(Some(folder))
 }
 
-/// Deletes the stores in the folder of the last repair, unless they are known to differ from the cluster's. The folder
-/// and its log stay.
+/// Marks the folder of the repair that is under way, and no other. Only its stores may be deleted to make room.
+pub(super) fn mark_unfinished(path: &Path, folder: Option<&Path>) -> io::Result<()> {
+    for marked in unfinished(path)? {
+        fs::remove_file(marked.join(UNFINISHED))?;
+    }
+    folder.map_or(Ok(()), |folder| stentor_proto::durable::replace(&folder.join(UNFINISHED), &[], 0o600))
+}
+
+fn unfinished(path: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(earlier(path)?.into_iter().chain(lost_writes(path)?).filter(|folder| folder.join(UNFINISHED).exists()).collect())
+}
+
+/// Deletes the stores in the folder of the unfinished repair, unless they are known to differ from the cluster's. The
+/// folder and its log stay.
 pub(super) fn delete_last_stores(path: &Path) -> io::Result<()> {
-    let time = |folder: &PathBuf| Some(folder.file_name()?.to_str()?.split_once('.')?.1.to_owned());
-    let Some(folder) = earlier(path)?.into_iter().chain(lost_writes(path)?).max_by_key(time) else { return Ok(()) };
+    let Some(folder) = unfinished(path)?.pop() else { return Ok(()) };
     let has_verdict = matches!(MemberFile::read(&folder)?, Found::Valid(MemberFile { damage: Some(_), .. }));
     if has_verdict || lost_writes(path)?.contains(&folder) {
         tracing::warn!(folder = %folder.display(), "this folder is kept: to make room, move it to another disk");
@@ -190,6 +205,10 @@ mod tests {
             fill(path, &path.join("log"));
             MemberFile { damage: damage.map(str::to_owned), ..MemberFile::default() }.write(path).unwrap();
             let aside = set_aside(path, &path.join("log"), &MemberFile::default()).unwrap().unwrap();
+            delete_last_stores(path).unwrap();
+            assert!(aside.join("store").exists(), "it may be the folder of a salvage");
+            mark_unfinished(path, older.parent()).unwrap();
+            mark_unfinished(path, Some(&aside)).unwrap();
             delete_last_stores(path).unwrap();
             assert_eq!(aside.join("store").exists(), damage.is_some());
             assert!(older.exists() && aside.join("log").join(SEGMENT).exists());

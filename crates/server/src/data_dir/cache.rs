@@ -99,7 +99,7 @@ impl Cache {
         if aside::earlier(&self.path).map_err(failed)?.len() >= MAX_DAMAGED {
             return Err(DataDirError::DamagedTooOften { path: self.path.clone() });
         }
-        aside::set_stores_aside(&self.path, &[self.path.join(CACHE)]).map_err(failed)
+        aside::set_stores_aside(&self.path, &[self.path.join(CACHE)]).map(drop).map_err(failed)
     }
 
     fn failed(&self, cause: io::Error) -> DataDirError {

@@ -236,6 +236,7 @@ impl Received for Stores {
         let Some(candidate) = self.used.lock().candidate.clone() else { return Ok(()) };
         // This comes first: after a crash, a store beside the current one is deleted.
         aside::set_stores_aside(&self.path, &self.used.lock().damaged).map_err(failed)?;
+        aside::mark_unfinished(&self.path, None).map_err(failed)?;
         record_current(&self.path, &candidate)?;
         let mut used = self.used.lock();
         used.damaged.clear();
@@ -253,7 +254,9 @@ impl Received for Stores {
     fn delete_damaged(&self) -> Result<(), EngineError> {
         // Moving comes first, so that no start finds half a store, and the folder counts this repair.
         let mut used = self.used.lock();
-        aside::set_stores_aside(&self.path, &used.damaged).map_err(failed)?;
+        if let Some(folder) = aside::set_stores_aside(&self.path, &used.damaged).map_err(failed)? {
+            aside::mark_unfinished(&self.path, Some(&folder)).map_err(failed)?;
+        }
         used.damaged.clear();
         drop(used);
         aside::delete_last_stores(&self.path).map_err(failed)
