@@ -13,7 +13,7 @@ pub(crate) const USAGE: &str = "quick|headline|postgres|full [--server PATH] [--
        cargo xtask bench list|render
 
   quick     Measure the rows at small sizes, within three minutes
-  headline  Measure the rows of docs/reference/benchmarks.md: about 25 minutes
+  headline  Measure the rows of docs/reference/benchmarks.md: over 25 minutes
   postgres  Measure the rows on PostgreSQL beside kine: 4 minutes
   full      Measure the named rows at full size, or all except those on PostgreSQL, which takes hours
   sweep     Raise one dimension of each ordinary operation at a time, and print the cells worst first
