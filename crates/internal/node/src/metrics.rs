@@ -64,7 +64,7 @@ pub struct Handles {
     /// Durations of requests by kind.
     pub requests: RequestMetrics,
     pub(crate) history: HistoryMetrics,
-    /// One for each [`Reason`].
+    /// Total wait of writes, indexed by [`Reason`].
     pub(crate) slowed_seconds: [Counter<f64>; 3],
     pub(crate) journal: JournalMetrics,
     pub(crate) clock_offset_seconds: Gauge<f64, AtomicU64>,

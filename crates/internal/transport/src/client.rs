@@ -54,7 +54,7 @@ impl Default for ClientId {
 /// A response whose client takes data is polled again in fewer rounds than this, even if flushes are delayed.
 pub(crate) const BLOCKED_ROUNDS: u64 = 4;
 
-/// Limits for how long a connection is known for one long pause.
+/// Longer pauses count as this long, so that they are soon forgotten too.
 const MAX_PAUSED: Duration = Duration::from_secs(10);
 
 tokio::task_local! {

@@ -18,14 +18,14 @@ pub(super) struct Lag {
     round: u64,
     /// True until the connection asks for the next frame.
     is_sending: bool,
-    /// What was left after the last frame.
+    /// Whether the last frame left more to send.
     rest: Rest,
     /// Time for which the client took no data, and which isn't part of an interval yet.
     blocked: Duration,
     busy: Option<Box<Busy>>,
 }
 
-/// What a stream has left to send after a frame.
+/// Whether a stream has more to send after a frame.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Rest {
     Nothing,
@@ -62,7 +62,7 @@ impl Lag {
             if was_sending {
                 self.blocked += self.sent.elapsed();
             } else if self.rest == Rest::Nothing {
-                // Only now has it had time to spare. Until then, new events may be waiting at each of its turns.
+                // The stream has caught up only if it skipped turns. An overloaded one also ends each turn with nothing left.
                 self.end(stream, service);
             }
         }
@@ -80,7 +80,7 @@ impl Lag {
         let has_missed_turns = WorkAccount::was_blocked_since(mem::replace(&mut self.round, WorkAccount::round()));
         self.is_sending = true;
         let is_only_frame = mem::replace(&mut self.rest, rest) == Rest::Nothing && rest == Rest::Nothing;
-        // Such a stream isn't late. If its turns are far apart it may soon be, and then its price should be known.
+        // A stream with a single frame isn't late. Keep measuring it if its turns are far apart, since it soon may be.
         if is_only_frame && (has_missed_turns || queued < TICK) {
             self.blocked = Duration::ZERO;
             return self.end(stream, service);

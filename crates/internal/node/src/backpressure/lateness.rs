@@ -92,7 +92,7 @@ impl Lateness {
         // Above 1, this shrinks the backlog, also if several members admit writes. A steeper curve would oscillate. Below 1,
         // it lets writes speed up again after a hiccup.
         let factor = (late + TICK).div_duration_f64(2 * TICK).sqrt();
-        // It is unknown after the first interval. Reporting that would wipe out an earlier price.
+        // The cost needs two intervals. Until then, an earlier report stays in force.
         let cost = self.costs[0].min(self.costs[1])?;
         (was_late || self.is_late()).then(|| Backlog {
             nanos_per_event: cost.mul_f64(factor).as_nanos() as u64,

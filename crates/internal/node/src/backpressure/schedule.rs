@@ -40,7 +40,7 @@ impl Reason {
 
 #[derive(Default)]
 pub(super) struct Schedule {
-    /// By member, which is `None` for this one, and by [`Backlog::stream`].
+    /// The key is the id of the member, or `None` for this one, and [`Backlog::stream`].
     timelines: BTreeMap<(Option<u64>, Option<u64>), Timeline>,
 }
 

@@ -13,7 +13,7 @@ use super::*;
 
 const STEP: Duration = Duration::from_millis(1);
 
-/// Watchers of the keys that start with `h`. Those that start with `q` have one.
+/// Number of watchers of the prefix `h`. The prefix `q` has a single watcher.
 const WATCHERS: u64 = 1_000;
 
 fn put(key: &'static str) -> Op {
@@ -26,7 +26,7 @@ fn backlog(stream: u64, nanos_per_event: u64) -> Backlog {
     Backlog { stream: Some(stream), nanos_per_event, late_millis: 0, fan_out }
 }
 
-/// All speeds are in puts per step. Each writer offers one.
+/// A stream and its writers, each of which offers one put per step. Speeds are in puts per step.
 struct Model {
     now: Instant,
     /// The writers are spread over these members.
@@ -181,7 +181,7 @@ fn a_reader_that_works_in_batches_delays_no_write() {
 
 #[test]
 fn what_was_written_during_a_replay_delays_no_write() {
-    // After a short replay, the server only has to be half again as fast as the writes.
+    // After a short replay, the server only has to be 1.5 times as fast as the writes.
     for (writers, steps) in [(10, 11_000), (6, 4_000)] {
         let mut model = Model { is_replaying: true, ..Model::new(writers, 10) };
         model.pending.resize(10 * steps as usize, model.now);

@@ -84,7 +84,7 @@ pub(crate) fn awaited_lineage(view: &View, environment: &Environment) -> Option<
     })
 }
 
-/// Tells the operator who has access after a recovery, which may have undone changes of that.
+/// Logs whether authentication is on after a recovery, since lost writes may have changed it.
 pub(crate) struct AccessNotice;
 
 impl Subscriber for AccessNotice {
