@@ -375,35 +375,34 @@ impl Permissions {
     }
 
     /// Calls the source until it answers. `call` must not change anything.
+    ///
+    /// The call has no time limit, since a slow source isn't a lost one. The connection's pings tell them apart.
     async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let calling = async {
-            for _ in 0..ATTEMPTS {
-                let connection = self.relay.connection(Purpose::Call).await;
-                match call(connection.channel.clone()).await {
-                    Ok(answer) => {
-                        connection.succeeded();
-                        return Ok(answer);
-                    }
-                    Err(status) => {
-                        // Refusals are for the caller. After other failures, another member may answer.
-                        let is_refusal = matches!(
-                            connection.failed(&status),
-                            Fault::Etcd(_) | Fault::Server { .. } | Fault::TooLarge(_)
-                        );
-                        if is_refusal
-                            && !matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
-                        {
-                            return Err(status);
-                        }
+        for _ in 0..ATTEMPTS {
+            let Ok(connection) = timeout(CONNECTION_TIME, self.relay.connection(Purpose::Call)).await else { break };
+            match call(connection.channel.clone()).await {
+                Ok(answer) => {
+                    connection.succeeded();
+                    return Ok(answer);
+                }
+                Err(status) => {
+                    // Refusals are for the caller. After other failures, another member may answer.
+                    let is_refusal = matches!(
+                        connection.failed(&status),
+                        Fault::Etcd(_) | Fault::Server { .. } | Fault::TooLarge(_)
+                    );
+                    if is_refusal
+                        && !matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded)
+                    {
+                        return Err(status);
                     }
                 }
             }
-            Err(EtcdError::NoLeader.into())
-        };
-        timeout(CONNECTION_TIME, calling).await.unwrap_or_else(|_| Err(EtcdError::NoLeader.into()))
+        }
+        Err(EtcdError::NoLeader.into())
     }
 }
 
