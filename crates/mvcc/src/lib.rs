@@ -66,12 +66,9 @@ pub use history::change::ChangeId;
 pub use history::record::{ChangeKind, Record, RecordError};
 pub use meta::is_own as is_own_record;
 pub use progress_log::ProgressLog;
+pub use read::encoder::{Encoder, FirstPairs};
 pub use read::hash::{Hashed, KvHash};
-pub use read::limits::ReadLimits;
-pub use read::list_cache::EvictedBytes;
-pub use read::pairs::EncodedPairs;
 pub use read::range::RangeResult;
-pub use read::segments::Segments;
 pub use read::view::View;
 #[cfg(feature = "rocksdb")]
 pub use salvage::{Losses, salvage};

@@ -43,6 +43,11 @@ pub(crate) fn add_record(bytes: usize) {
     add(RECORD + of_bytes(bytes));
 }
 
+/// Returns the work that this thread has done so far.
+pub(crate) fn done() -> u64 {
+    DONE.get()
+}
+
 /// Returns the result of `call`, and the work that it has done.
 pub fn measure<T>(call: impl FnOnce() -> T) -> (T, u64) {
     let before = DONE.get();
@@ -120,9 +125,8 @@ mod tests {
         let sort_target = SortTarget::Value.into();
         let sort_order = SortOrder::Descend.into();
         let sorted = RangeRequest { sort_target, sort_order, ..old.clone() };
-        assert!(store.view().range_cost(&sorted) > KEYS * 100, "the estimate includes keys that were deleted since");
         for request in [old, sorted] {
-            let read = || store.view().range_encoded(&request, &ResponseHeader::default());
+            let read = || store.view().encode_range(&request, &ResponseHeader::default())?.into_vec();
             for most in [1_000, 200_000] {
                 let (result, work) = measure(|| within(most, read));
                 assert!(matches!(result, Err(Error::Refused(EtcdError::Canceled))) && work < most + 50_000, "{work}");

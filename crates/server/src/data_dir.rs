@@ -26,7 +26,7 @@ use stentor_mvcc::Options as StoreOptions;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_mvcc::snapshot::Uncached;
-use stentor_node::{Damage, Joined, Node, Storage, begin_restored};
+use stentor_node::{Damage, Joined, Memory, Node, Storage, begin_restored};
 use stentor_proto::snapshot::{BLOCK, HASH, read_restore};
 use stentor_proto::storagepb::Identity;
 use stentor_proto::{durable, placeholder};
@@ -95,12 +95,11 @@ impl DataDir {
     ///
     /// # Errors
     /// Returns a [`DataDirError`], for example if the files don't belong together.
-    pub(crate) fn open(&self, is_joining: bool, cache_bytes: usize) -> Result<Storage, DataDirError> {
-        self.open_if_allowed(is_joining, cache_bytes)
-            .map_err(|error| error.or_wrong_owner(&[&self.path, &self.log_path]))
+    pub(crate) fn open(&self, is_joining: bool, memory: Memory) -> Result<Storage, DataDirError> {
+        self.open_if_allowed(is_joining, memory).map_err(|error| error.or_wrong_owner(&[&self.path, &self.log_path]))
     }
 
-    fn open_if_allowed(&self, is_joining: bool, cache_bytes: usize) -> Result<Storage, DataDirError> {
+    fn open_if_allowed(&self, is_joining: bool, memory: Memory) -> Result<Storage, DataDirError> {
         let mut contents = self.contents()?;
         if contents.has_snapshot {
             self.restore_snapshot(&contents)?;
@@ -119,7 +118,7 @@ impl DataDir {
         // This precedes the store, so that etcd refuses the directory as soon as it has data.
         placeholder::create(&self.path).map_err(|cause| self.failed(cause))?;
         let if_missing = if contents.needs_store() { IfMissing::Fail } else { IfMissing::Create };
-        let (engine, received) = stores::open(&self.path, if_missing, stores::options(cache_bytes))?;
+        let (engine, received) = stores::open(&self.path, if_missing, stores::options(memory))?;
         match (contents.ownership(), stentor_state::identity(&*engine)?) {
             (Some(named), Some(stored)) => compare(named, &stored)?,
             (Some(named), None) if named.log_id.is_some() => return Err(Fault::StoreEmpty.into()),
@@ -134,8 +133,8 @@ impl DataDir {
     }
 
     /// Uses `engine` in place of the stores in the directory. They are moved aside when a received one is adopted.
-    pub(crate) fn open_log(&self, engine: Arc<dyn Engine>, cache_bytes: usize) -> Result<Storage, DataDirError> {
-        let stores = stores::Stores::replacing(&self.path, stores::options(cache_bytes));
+    pub(crate) fn open_log(&self, engine: Arc<dyn Engine>, memory: Memory) -> Result<Storage, DataDirError> {
+        let stores = stores::Stores::replacing(&self.path, stores::options(memory));
         Ok(self.storage(engine, stores.map_err(|cause| self.failed(cause))?))
     }
 
@@ -192,7 +191,7 @@ impl DataDir {
         if file.damage.is_some() {
             return Ok(file.member);
         }
-        let stored = stores::open(&self.path, IfMissing::Fail, stores::options(0))
+        let stored = stores::open(&self.path, IfMissing::Fail, stores::options(Memory::of(0)))
             .ok()
             .and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
         Ok(match (file.member, stored) {
@@ -402,7 +401,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
-        DataDir::lock(path, log)?.open(false, 0)
+        DataDir::lock(path, log)?.open(false, Memory::of(0))
     }
 
     fn is_new(path: &Path) -> bool {
@@ -599,9 +598,9 @@ mod tests {
         let directory = DataDir::lock(folder.path(), &folder.path().join(LOG)).unwrap();
         let member = Ownership::new(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }, []);
         directory.record(member.clone()).unwrap();
-        assert!(directory.open(false, 0).err().unwrap().is_damage());
+        assert!(directory.open(false, Memory::of(0)).err().unwrap().is_damage());
         assert_eq!(directory.ownership().unwrap(), Some(member));
-        directory.open(true, 0).unwrap();
+        directory.open(true, Memory::of(0)).unwrap();
     }
 
     #[test]

@@ -9,6 +9,15 @@ use stentor_server::{check, demo, process};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// Lets jemalloc return free pages within a second instead of ten, in which a burst could exceed a container's limit. The
+/// environment variable `MALLOC_CONF` overrides this.
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
+#[allow(unsafe_code)]
+// SAFETY: jemalloc declares this symbol as a weak pointer to a C string.
+#[unsafe(export_name = "malloc_conf")]
+#[used]
+static ALLOCATOR_OPTIONS: &[u8; 20] = b"dirty_decay_ms:1000\0";
+
 fn main() -> ExitCode {
     let command = match config::load(std::env::args_os().skip(1), std::env::vars_os()) {
         Ok(command) => command,

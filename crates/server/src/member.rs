@@ -16,7 +16,7 @@ use stentor_node::{
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_relay::requests::Requests;
-use stentor_state::{AlarmKind, View};
+use stentor_state::{AlarmKind, Store, View};
 use stentor_transport::{App, BrowserRules, ClientId, Interceptor, LocalGrpc};
 use stentor_watch::Hub;
 use tokio::sync::watch;
@@ -36,6 +36,9 @@ use crate::{console, gateway, prefixes, services};
 
 /// Time without writes after which /livez fails, so that a supervisor restarts the member.
 const UNABLE_TO_WRITE_TIME: Duration = Duration::from_secs(60);
+
+/// What a cache holds is freed once it hasn't been used for a whole period of this length.
+const CACHE_PERIOD: Duration = Duration::from_secs(120);
 
 /// Explains to a client that it has connected to the port for other members.
 async fn refuse_client() -> ::http::Response<Body> {
@@ -136,7 +139,8 @@ impl Member {
         spawn(Workers::Tasks, "waking", wake_streams(hub.clone(), stop.clone()).boxed())?;
         let checking = track_permissions(node.accounts.permission_changes(), hub.clone());
         spawn(Workers::Tasks, "permissions", until(stop, checking))?;
-        spawn(workers, "watchers", until(stop, sampler.run()))?;
+        let tending = tend_memory(node.store().clone(), hub.clone(), metrics.clone());
+        spawn(workers, "watchers", until(stop, futures::future::join(sampler.run(), tending)))?;
         if let Some(prefix) = config.prefix_metrics.clone() {
             let exporting = prefixes::export(node.local.clone(), hub.clone(), prefix, metrics.clone());
             spawn(workers, "prefixes", until(stop, exporting))?;
@@ -152,7 +156,9 @@ impl Member {
             is_stopping: AtomicBool::new(false),
             stays_read_only: config.read_only_after_disk_failure,
         });
-        let interceptor = interceptor(&node, config.learner_serves, metrics.clients.clone());
+        // A relay doesn't know the limit of its source.
+        let max_txn_ops = if config.relay.is_some() { usize::MAX } else { config.node.max_txn_ops };
+        let interceptor = interceptor(&node, config.learner_serves, max_txn_ops, metrics.clients.clone());
         // The redirect is relative, so that it also works behind a proxy that adds a path.
         let with_root = |console: Router| console.route("/", get(|| async { Redirect::temporary("ui/") }));
         let console = config.console.map(console::router).map(with_root).unwrap_or_default();
@@ -261,6 +267,19 @@ async fn track_permissions(mut changes: watch::Receiver<()>, hub: Arc<Hub>) {
     }
 }
 
+/// Measures the key index, which takes too long for a request of the metrics, and frees what the caches don't need.
+async fn tend_memory(store: Arc<Store>, hub: Arc<Hub>, metrics: Metrics) {
+    const MEASUREMENTS: u32 = 12;
+    loop {
+        for _ in 0..MEASUREMENTS {
+            metrics.measure_index(&store.view());
+            tokio::time::sleep(CACHE_PERIOD / MEASUREMENTS).await;
+        }
+        store.expire_cache();
+        hub.expire_caches();
+    }
+}
+
 /// Gives the health endpoints access to the member.
 struct MemberProbe {
     node: Arc<Node>,
@@ -332,7 +351,9 @@ impl Probe for MemberProbe {
 
     fn measure(&self) {
         self.node.measure();
-        self.metrics.set_watchers(&self.hub.gauges());
+        let watch = self.hub.gauges();
+        self.metrics.set_watchers(&watch);
+        self.metrics.measure_memory(&self.node, &watch);
         self.metrics.count_watching(&self.hub);
         self.metrics.watch.delete_summary_bytes.set(self.node.view().delete_summary_bytes() as i64);
     }

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::middleware::map_response;
-use stentor_kv_watch::{KvService, WatchService, hold_share};
+use stentor_kv_watch::{KvService, WatchService};
 use stentor_node::Node;
 use stentor_proto::FILE_DESCRIPTORS;
 use stentor_proto::etcdserverpb::auth_server::AuthServer;
@@ -80,7 +79,7 @@ pub(crate) fn routes(
         .add_service(limited!(ElectionServer, coordination))
         .add_service(v1)
         .add_service(v1alpha);
-    let generated = routes.into_axum_router().layer(map_response(hold_share));
+    let generated = routes.into_axum_router();
     let kv = KvService::new(local(), reads(), writes(), node.compactor.clone());
     let router = generated.merge(kv.routes()).merge(watch.routes());
     (Routes::from(router), reporter)

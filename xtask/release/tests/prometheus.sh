@@ -203,7 +203,7 @@ wrapper=(prlimit --nofile=1024)
 member 5 "${tls[@]}" --quota-backend-bytes 1000000
 wrapper=()
 member 6 --data-dir small/data --audit-log small/audit.log --snapshot-dir small/backups --snapshot-interval 2s
-member 7 --slow-watcher-time 1s --max-request-bytes 200000 --max-buffer-bytes 1
+member 7 --slow-watcher-time 1s --max-request-bytes 200000 --memory-bytes 1
 for n in 5 6 7; do
     ready "$n"
     scrape "stentor-$n" "$n"

@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::WeakShared;
 use http::{Extensions, HeaderMap, HeaderName};
 use parking_lot::Mutex;
+use stentor_mvcc::check;
 use stentor_node::{Accounts, FAILOVER_TIME, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Access, Learner, MethodKind, methods};
@@ -29,6 +30,13 @@ const FORWARDED: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// Status with which streams are ended if there is no leader, so that clients reconnect to another member.
 const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
+
+/// Memory in bytes for a compare or an operation of a transaction, with its part of the response apart from the pairs.
+const OPERATION_BYTES: usize = 1 << 10;
+
+/// Size in bytes above which a request is decoded only for a known user. Smaller ones are validated first, so that their
+/// errors come in etcd's order.
+const ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// How long a stream continues without a leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,8 +64,8 @@ impl Patience {
 }
 
 /// Returns the interceptor for all client calls. If `node` is a learner, it serves watches and serializable reads only
-/// with `learner_serves`.
-pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics>) -> Interceptor {
+/// with `learner_serves`. Large transactions beyond `max_txn_ops` aren't decoded.
+pub fn interceptor(node: &Node, learner_serves: bool, max_txn_ops: usize, metrics: Arc<ClientMetrics>) -> Interceptor {
     let gate = Gate {
         reads: node.reads.clone(),
         accounts: node.accounts.clone(),
@@ -76,10 +84,27 @@ pub fn interceptor(node: &Node, learner_serves: bool, metrics: Arc<ClientMetrics
         if let Some(caller) = gate.caller(call)? {
             admitted.extensions.insert(caller);
         }
+        admitted.decoded_bytes = decoded_bytes(call, max_txn_ops).map_err(Status::from)?;
         if call.kind.is_some_and(MethodKind::server_streams) {
             admitted.interruption = Some(gate.lost(call));
         }
         Ok(admitted)
+    })
+}
+
+/// Returns the memory that a request takes in addition to its message. Only repeated fields make that much.
+///
+/// # Errors
+/// Returns `TooManyOps` for a transaction that isn't worth decoding.
+fn decoded_bytes(CallInfo { path, message, .. }: CallInfo<'_>, max_ops: usize) -> Result<usize, EtcdError> {
+    Ok(match path {
+        "/etcdserverpb.KV/Txn" => {
+            let max_ops = if message.len() > ANONYMOUS_BYTES { max_ops } else { usize::MAX };
+            check::encoded_txn(message, max_ops)? * OPERATION_BYTES
+        }
+        "/etcdserverpb.Cluster/MemberAdd" | "/etcdserverpb.Cluster/MemberUpdate" => message.len() * size_of::<String>(),
+        "/stentor.introspection.v1.Introspection/Watchers" => message.len() * size_of::<i32>(),
+        _ => 0,
     })
 }
 
@@ -126,13 +151,14 @@ impl Gate {
             Err(TokenError::NotAppliedYet) => return Err(self.retry(EtcdError::InvalidAuthToken)),
         };
         let request = match access {
+            Access::ByService if call.message.len() > ANONYMOUS_BYTES => Request::Any,
             Access::Public | Access::ByService => return Ok(Some(caller)),
             Access::User => Request::Any,
             Access::Administrator => Request::Administration,
         };
         match view.authorize(&caller, &request) {
             Ok(()) => Ok(Some(caller)),
-            Err(refusal) if caller.user().is_none() => Err(Status::from(refusal).into()),
+            Err(refusal) if caller.user().is_none() && access != Access::ByService => Err(Status::from(refusal).into()),
             Err(refusal) => Err(self.retry(refusal)),
         }
     }

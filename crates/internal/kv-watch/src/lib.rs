@@ -14,10 +14,9 @@ mod metrics;
 
 // The service KV.
 mod kv;
-mod large;
-mod range;
 mod range_stream;
 mod raw;
+mod response;
 
 // The service Watch.
 mod watch;
@@ -27,5 +26,4 @@ pub mod failpoints;
 pub use interceptor::{caller, interceptor, user};
 pub use kv::KvService;
 pub use metrics::ClientMetrics;
-pub use raw::hold_share;
 pub use watch::{ClientAuthority, StreamLabel, WatchAudit, WatchService, WatchSettings, wake_streams};

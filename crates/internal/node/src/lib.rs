@@ -58,7 +58,7 @@ pub mod journal {
     pub use crate::replication::journal::{Attached, JournalError, attach, create, restore};
 }
 
-pub use admission::{ReadAdmission, SMALL_BYTES};
+pub use admission::{MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share};
 pub use auth::{Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError, TokenKind};
 #[cfg(feature = "jwt")]
 pub use auth::{Jwt, JwtError, JwtSettings, Key};
@@ -82,7 +82,7 @@ pub use node::{
 pub use peer_service::peer_service;
 pub use proposals::{Halt, ProposeError};
 pub use quota::Growth;
-pub use settings::{AutoCompaction, CorruptionChecks, Quota, Settings};
+pub use settings::{AutoCompaction, CorruptionChecks, Memory, Quota, Settings};
 pub use start::{Running, StartError, diagnose};
 pub use status::store_status;
 pub use storage::{Disks, Received, Storage};

@@ -138,8 +138,6 @@ pub struct ServerMetrics {
     pub quota_backend_bytes: Gauge,
     /// Specific to Stentor: bytes left below the quota. An alert on this metric fires before writes are refused.
     pub quota_bytes_left: Gauge,
-    /// Specific to Stentor: memory held by large answers in flight, when last measured.
-    pub answer_bytes_in_flight: Gauge,
     /// Specific to Stentor: 1 if the member couldn't write to its disk, when last measured.
     pub disk_unwritable: Gauge,
     id: Family<[(&'static str, String); 1], Gauge>,
@@ -273,10 +271,6 @@ fn server(registry: &mut Registry) -> ServerMetrics {
             "Number of expired leases that this member revoked as the leader",
         ),
         quota_bytes_left: registry.add("stentor_quota_bytes_left", "Bytes left until the space quota is reached"),
-        answer_bytes_in_flight: registry.add(
-            "stentor_answer_bytes_in_flight",
-            "Bytes of memory used by large responses in progress, limited by --max-answer-bytes",
-        ),
         disk_unwritable: registry.add(
             "stentor_disk_unwritable",
             "Whether this member can't write, for example because its disk is full or it lacks file descriptors",

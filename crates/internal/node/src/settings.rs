@@ -56,10 +56,8 @@ pub struct Settings {
     pub max_txn_ops: usize,
     /// Maximum size of a write in bytes.
     pub max_request_bytes: usize,
-    /// Maximum memory for large answers that are being sent to clients, in bytes.
-    pub max_answer_bytes: u64,
-    /// Memory for caches of key-value pairs, in bytes.
-    pub cache_bytes: usize,
+    /// Sizes of caches and buffers.
+    pub memory: Memory,
     /// Memory for the summary of compacted deletes, in bytes. Only tests change it.
     pub delete_summary_bytes: usize,
     /// Retention of history.
@@ -142,6 +140,28 @@ impl Settings {
     }
 }
 
+/// The sizes of a member's caches and buffers, in bytes; see docs/design/memory.md.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// For requests, and for responses that clients haven't read yet.
+    pub buffer_bytes: usize,
+    /// For what large responses have read ahead.
+    pub read_bytes: usize,
+    /// For key-value pairs that are read repeatedly.
+    pub cache_bytes: usize,
+    /// The unit for small buffers: those of the engine, of the log, and of events.
+    pub unit_bytes: usize,
+}
+
+impl Memory {
+    /// Divides the memory of a member. What is left is for the key index, watchers and connections.
+    pub fn of(bytes: usize) -> Memory {
+        // A unit must have room for a few of the largest writes.
+        let unit_bytes = (bytes / 512).max(4 << 20);
+        Memory { buffer_bytes: bytes / 3, read_bytes: bytes / 6, cache_bytes: bytes / 40, unit_bytes }
+    }
+}
+
 /// Space quota of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {
@@ -203,8 +223,7 @@ mod tests {
                 quota: Quota::Bytes(8 << 30),
                 max_txn_ops: 128,
                 max_request_bytes: 3 << 19,
-                max_answer_bytes: 512 << 20,
-                cache_bytes: 256 << 20,
+                memory: Memory::of(4 << 30),
                 delete_summary_bytes: 4 << 20,
                 auto_compaction: AutoCompaction::Off,
                 history_retention: None,

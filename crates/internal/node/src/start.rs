@@ -424,7 +424,8 @@ fn open(
     joined: Option<&Joined>,
     environment: &Environment,
 ) -> Result<(Arc<Store>, Log, Identity), StartError> {
-    let mut log_options = log::Options { keeps_purged: settings.keeps_log, ..log::Options::default() };
+    let cached_bytes = 2 * settings.memory.unit_bytes as u64;
+    let mut log_options = log::Options { cached_bytes, keeps_purged: settings.keeps_log, ..log::Options::default() };
     if settings.is_in_memory {
         log_options.segment_bytes = 1 << 20;
         log_options.cached_bytes = 1 << 20;
@@ -460,7 +461,7 @@ pub(crate) fn open_store(
     // The log makes acknowledged writes durable, so the store needn't sync.
     let durability = engine::Durability::Buffered;
     let max_txn_ops = settings.max_txn_ops;
-    let cache_bytes = settings.cache_bytes;
+    let cache_bytes = settings.memory.cache_bytes;
     let delete_summary_bytes = settings.delete_summary_bytes;
     let stop = environment.stop_opening.clone();
     let is_stopping = Arc::new(move || stop.is_cancelled());

@@ -1,4 +1,4 @@
-use stentor_mvcc::{Deferred, Error, ReadLimits};
+use stentor_mvcc::{Deferred, Encoder, Error};
 use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse};
 use stentor_proto::storagepb::{LineageRecord, MemberRecord};
 use stentor_proto::{EtcdError, Revision};
@@ -61,16 +61,15 @@ impl Answer {
         })
     }
 
-    /// Encodes the answer to a put, a delete or a transaction; see [`Deferred::encode_within`].
+    /// Prepares to encode the answer to a put, a delete or a transaction; see [`Deferred::encode`].
     ///
     /// # Errors
-    /// Returns `Canceled` if the read was cancelled, an error of the storage engine, or [`Error::Bug`] for the answer
-    /// to any other operation.
-    pub fn encode_within(&self, header: &ResponseHeader, limits: ReadLimits<'_>) -> Result<Option<Vec<u8>>, Error> {
+    /// Returns [`Error::Bug`] for the answer to any other operation.
+    pub fn encode(self, header: &ResponseHeader) -> Result<Encoder, Error> {
         match self {
-            Answer::Put(response) => response.encode_within(header, limits),
-            Answer::DeleteRange(response) => response.encode_within(header, limits),
-            Answer::Txn(response) => response.encode_within(header, limits),
+            Answer::Put(response) => Ok(response.encode(header)),
+            Answer::DeleteRange(response) => Ok(response.encode(header)),
+            Answer::Txn(response) => Ok(response.encode(header)),
             other => Err(Error::bug(format!("there is no message for {other:?}"))),
         }
     }

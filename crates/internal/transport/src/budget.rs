@@ -1,12 +1,13 @@
-//! The memory budget for the requests and responses of all clients; see docs/design/security.md.
+//! The memory budget for the requests and responses of all clients; see docs/design/memory.md.
 //!
 //! Each connection has a [`MemoryAccount`], and whatever keeps bytes for it holds a [`Charge`]. What happens when memory
 //! is short depends on who can free it:
 //!
 //! | part | size | when it is full |
 //! |---|---|---|
-//! | uploads | up to 3/8 | further ones wait under flow control |
-//! | calls that wait for the server | up to 3/8 | further ones are refused |
+//! | uploads | up to 1/4 | further ones wait under flow control |
+//! | what requests grow by when they are decoded | 1/8, which one request may exceed | further ones wait |
+//! | calls that wait for the server | up to 1/2 | further ones are refused |
 //! | urgent calls beyond that | up to 1/16 | the same |
 //! | buffers that wait for clients | the rest | a stalled connection is closed; from a half on, calls wait for their clients |
 //!
@@ -27,7 +28,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::call::status::TOO_MANY_REQUESTS;
-use crate::{ClientId, Ledger, MemoryPool};
+use crate::fair::MemoryPool;
+use crate::{ClientId, FairSemaphore, Ledger, Permits};
 
 /// Unit in which the budget counts the memory of a connection, rounding down.
 pub(crate) const BLOCK_BYTES: usize = 64 << 10;
@@ -50,17 +52,19 @@ pub(crate) enum Priority {
     Urgent,
 }
 
-/// What a charge is for. The last three are buffers.
+/// What a charge is for. `Request`, `Response` and `Queue` are buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Upload,
     Call,
     Reserve,
-    /// What a stream keeps of its requests.
+    /// Requests that have yet to arrive completely, and what a stream keeps of its requests.
     Request,
     Response,
     /// Responses that the HTTP library releases as the client reads.
     Queue,
+    /// An upload that waits for its turn. Its client may have stalled, so it must leave room in the part for calls.
+    Parked,
 }
 
 /// Index of the last part of the budget.
@@ -68,7 +72,7 @@ const BUFFERS: usize = Purpose::Request as usize;
 
 impl Purpose {
     fn part(self) -> usize {
-        BUFFERS.min(self as usize)
+        if self == Purpose::Parked { Purpose::Call as usize } else { BUFFERS.min(self as usize) }
     }
 }
 
@@ -77,6 +81,8 @@ impl Purpose {
 pub(crate) struct Budget {
     bytes: usize,
     uploads: MemoryPool,
+    /// Memory for decoding: of ordinary requests, and of those that would take much of it.
+    decoding: [FairSemaphore; 2],
     /// Sum of the ledgers, which can be read without their lock.
     used: AtomicUsize,
     /// One for each part. No other lock is taken while this one is held.
@@ -93,14 +99,26 @@ struct Holder {
 
 impl Budget {
     pub(crate) fn new(bytes: usize, metrics: BudgetMetrics) -> Arc<Budget> {
-        let uploads = MemoryPool::new(bytes / 8 * 3, || 0);
-        Arc::new(Budget { bytes, uploads, used: AtomicUsize::new(0), ledgers: Mutex::default(), metrics })
+        let uploads = MemoryPool::new(bytes / 4);
+        let decoding = [(); 2].map(|()| FairSemaphore::new(bytes / 16));
+        Arc::new(Budget { bytes, uploads, decoding, used: AtomicUsize::new(0), ledgers: Mutex::default(), metrics })
     }
 
     /// Opens the account of a connection, which must end when `close` is cancelled.
     pub(crate) fn account(self: &Arc<Self>, client: ClientId, close: CancellationToken) -> MemoryAccount {
-        let (held, queued, is_closed, sent, turn) = Default::default();
-        MemoryAccount(Arc::new(Balance { budget: self.clone(), client, held, queued, is_closed, close, sent, turn }))
+        let (held, queued, announced, is_closed, sent, waiting, turn) = Default::default();
+        MemoryAccount(Arc::new(Balance {
+            budget: self.clone(),
+            client,
+            held,
+            queued,
+            announced,
+            is_closed,
+            close,
+            sent,
+            waiting,
+            turn,
+        }))
     }
 
     /// Enters what an account holds of a part, and closes connections until the buffers fit into the budget.
@@ -137,7 +155,7 @@ impl Budget {
                 held_bytes = balance.held[BUFFERS].load(Relaxed),
                 budget_bytes = self.bytes,
                 "closed the connection that holds the most memory in unfinished requests and unread responses; if the \
-                 client is behaving well, raise --max-buffer-bytes"
+                 client is behaving well, give the member more memory (--memory-bytes)"
             );
             balance.close.cancel();
         }
@@ -146,7 +164,11 @@ impl Budget {
     /// Returns whether a client's waiting calls may take `more` bytes. The more a connection and its address hold, the
     /// more they must leave for others.
     fn has_room(&self, client: ClientId, purpose: Purpose, more: usize) -> bool {
-        let limit = if purpose == Purpose::Reserve { self.bytes / 16 } else { self.bytes / 8 * 3 };
+        let limit = match purpose {
+            Purpose::Reserve => self.bytes / 16,
+            Purpose::Parked => self.bytes / 16 * 7,
+            _ => self.bytes / 2,
+        };
         let ledger = &self.ledgers.lock()[purpose.part()];
         ledger.total() + more + (ledger.of_connection(client) + ledger.of_address(client.address())) / 16 <= limit
     }
@@ -161,6 +183,11 @@ impl Budget {
     }
 }
 
+/// Returns the status of a call for which there is no memory. The client may try again.
+pub(crate) fn too_many_requests() -> Status {
+    Status::new(TOO_MANY_REQUESTS.0, TOO_MANY_REQUESTS.1)
+}
+
 fn used(ledgers: &[Ledger<Option<Holder>>]) -> usize {
     ledgers.iter().map(Ledger::total).sum()
 }
@@ -169,8 +196,7 @@ fn whole_blocks(bytes: usize) -> usize {
     bytes / BLOCK_BYTES * BLOCK_BYTES
 }
 
-/// The part of the memory budget that one connection holds. Available as an extension of every HTTP request, and
-/// of gRPC calls with one request and a stream of responses.
+/// The part of the memory budget that one connection holds. Available as an extension of every request.
 ///
 /// Request bodies and the frames of responses are charged without the handler's help. A handler must charge what else
 /// it keeps while it waits for the client.
@@ -184,11 +210,16 @@ struct Balance {
     held: [AtomicUsize; BUFFERS + 1],
     /// Sum of the charges for [`Purpose::Queue`].
     queued: AtomicUsize,
+    /// Bytes that admitted calls are expected to need beyond those in the part for calls. They take no memory yet, so they
+    /// count only against further calls of the same connection.
+    announced: AtomicUsize,
     is_closed: AtomicBool,
     close: CancellationToken,
     /// Notified when queued bytes were sent.
     sent: Notify,
     /// Queue of the calls that wait for room.
+    waiting: tokio::sync::Mutex<()>,
+    /// Taken before `waiting`, if both are held.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -214,6 +245,41 @@ impl MemoryAccount {
         &self.0.budget.uploads
     }
 
+    /// Waits for the memory by which a request grows when it is decoded. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if that is more than half of the budget.
+    pub(crate) async fn decoding(&self, bytes: usize) -> Result<(Option<Permits>, Charge), Status> {
+        let Budget { bytes: all, decoding, .. } = &*self.0.budget;
+        if bytes > all / 2 {
+            let text = "stentor: the request has too many parts for the memory of this member: split it";
+            return Err(Status::invalid_argument(text));
+        }
+        // A connection that holds little doesn't wait for the slow transactions of others, while half of its part is free.
+        let ordinary = all / 128;
+        let held = self.0.held[Purpose::Call.part()].load(Relaxed);
+        let (permits, purpose) = if held + bytes <= ordinary && self.has_room(Purpose::Call, bytes + all / 4) {
+            (None, Purpose::Call)
+        } else {
+            (Some(decoding[usize::from(bytes > ordinary)].acquire(bytes, bytes as u64).await), Purpose::Upload)
+        };
+        let mut charge = self.charge(purpose);
+        charge.set(bytes);
+        Ok((permits, charge))
+    }
+
+    /// Returns the bytes that the connection's calls have announced.
+    pub(crate) fn announced(&self) -> &AtomicUsize {
+        &self.0.announced
+    }
+
+    /// Returns whether the part for this purpose has room for `more` bytes of this connection.
+    pub(crate) fn has_room(&self, purpose: Purpose, more: usize) -> bool {
+        let held = self.0.held[purpose.part()].load(Relaxed);
+        let more = whole_blocks(held + more) - whole_blocks(held);
+        !self.is_closed() && (more == 0 || self.0.budget.has_room(self.0.client, purpose, more))
+    }
+
     /// Returns whether less than a quarter of the budget is in use, so that optional buffers are affordable.
     pub fn has_plenty(&self) -> bool {
         self.0.budget.used.load(Relaxed) < self.0.budget.bytes / 4
@@ -230,7 +296,7 @@ impl MemoryAccount {
     }
 
     /// Returns whether the client must read some of its responses before further ones are made.
-    pub(crate) fn must_wait(&self) -> bool {
+    pub fn must_wait(&self) -> bool {
         self.0.queued.load(Relaxed) > QUEUED_BYTES && self.0.budget.is_short_for(self.0.client)
     }
 
@@ -238,11 +304,23 @@ impl MemoryAccount {
     pub(crate) fn room(&self) -> BoxFuture<'static, ()> {
         let account = self.clone();
         Box::pin(async move {
-            let _turn = account.0.turn.lock().await;
-            while account.must_wait() {
-                let _ = tokio::time::timeout(RECHECK_INTERVAL, account.0.sent.notified()).await;
-            }
+            let _first = account.0.waiting.lock().await;
+            account.until_room().await;
         })
+    }
+
+    /// Waits for the right to make a large response that no other limit covers. The calls of a connection get it one by
+    /// one, while their client keeps up. Hold it until the response is returned. Cancel safe.
+    pub async fn turn(&self) -> impl Send + '_ {
+        let turn = self.0.turn.lock().await;
+        self.until_room().await;
+        turn
+    }
+
+    async fn until_room(&self) {
+        while self.must_wait() {
+            let _ = tokio::time::timeout(RECHECK_INTERVAL, self.0.sent.notified()).await;
+        }
     }
 }
 
@@ -288,7 +366,7 @@ impl Charge {
             budget.update(&self.account, self.purpose.part());
         }
         if self.purpose == Purpose::Queue && queued.fetch_add(more, Relaxed) > QUEUED_BYTES && bytes == 0 {
-            sent.notify_one();
+            sent.notify_waiters();
         }
     }
 
@@ -301,21 +379,16 @@ impl Charge {
         self.set(bytes);
     }
 
-    /// Like [`Charge::set_for`], for a request that can still be refused.
-    ///
-    /// # Errors
-    /// Fails if the connection is being closed, or there is no room for a waiting call. The client may try again.
-    pub(crate) fn try_set(&mut self, purpose: Purpose, bytes: usize) -> Result<(), Status> {
-        let Balance { budget, client, held, .. } = &*self.account.0;
-        let before = held[purpose.part()].load(Relaxed);
-        let after = before + bytes - if purpose == self.purpose { self.bytes } else { 0 };
-        let more = whole_blocks(after).saturating_sub(whole_blocks(before));
-        if self.account.is_closed() || more > 0 && purpose.part() != BUFFERS && !budget.has_room(*client, purpose, more)
-        {
-            return Err(Status::new(TOO_MANY_REQUESTS.0, TOO_MANY_REQUESTS.1));
-        }
-        self.set_for(purpose, bytes);
-        Ok(())
+    /// Fails if the connection is being closed for lack of memory, so that no more is used before its task ends.
+    pub(crate) fn check_open(&self) -> Result<(), Status> {
+        if self.account.is_closed() { Err(too_many_requests()) } else { Ok(()) }
+    }
+
+    /// Charges bytes that wait for the server. They were admitted before, so if their part has filled up since, they count
+    /// as buffers.
+    pub(crate) fn set_waiting(&mut self, purpose: Purpose, bytes: usize) {
+        let more = bytes.saturating_sub(if purpose == self.purpose { self.bytes } else { 0 });
+        self.set_for(if self.account.has_room(purpose, more) { purpose } else { Purpose::Request }, bytes);
     }
 }
 
@@ -352,7 +425,9 @@ mod tests {
         let budget = budget();
         let fill = |host, connection| {
             let mut charge = hold(&budget, host, connection, 0);
-            while charge.try_set(Purpose::Call, charge.bytes() + 4096).is_ok() {}
+            while charge.account.has_room(Purpose::Call, 4096) {
+                charge.set_waiting(Purpose::Call, charge.bytes() + 4096);
+            }
             charge
         };
         let crowd: Vec<_> = (0..100).map(|connection| fill(1, connection)).collect();
@@ -368,7 +443,7 @@ mod tests {
         let budget = budget();
         let mut charges: Vec<_> = (0..64).map(|connection| hold(&budget, 1, connection, MIB)).collect();
         assert!(charges[0].account.must_wait());
-        charges[0].try_set(Purpose::Call, 11 * MIB).unwrap();
+        charges[0].set_waiting(Purpose::Call, 11 * MIB);
         assert_eq!(closed(&charges), Vec::from_iter(54..64));
     }
 

@@ -90,7 +90,7 @@ impl WorkAccount {
     }
 
     /// Returns the wrapping count of the bytes that the large messages of the current task have moved.
-    pub(crate) fn progress() -> Arc<AtomicUsize> {
+    pub fn progress() -> Arc<AtomicUsize> {
         ACCOUNT.try_with(|account| account.progress.clone()).unwrap_or_default()
     }
 

@@ -38,7 +38,7 @@ pub use call::response::Idle;
 pub use call::service::{App, CertificateName};
 pub use call::status::interrupted;
 pub use client::{ClientId, WorkAccount};
-pub use fair::{FairSemaphore, Ledger, MemoryPool, Permits, Reservation, STALL_TIME};
+pub use fair::{FairSemaphore, Ledger, Permits, STALL_TIME};
 pub use listener::limit::{ConnectionLimit, Limited, Port};
 pub use listener::memory::{MemoryListener, MemoryPort};
 #[cfg(unix)]

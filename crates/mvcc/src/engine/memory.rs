@@ -274,7 +274,7 @@ impl Engine for MemoryEngine {
     fn sizes(&self) -> Result<Sizes, EngineError> {
         self.alive()?;
         let bytes = self.disk.inner.current.load().bytes;
-        Ok(Sizes { total: bytes, live: bytes })
+        Ok(Sizes { total: bytes, live: bytes, memory: bytes })
     }
 }
 

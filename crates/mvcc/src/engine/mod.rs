@@ -138,6 +138,8 @@ pub struct Sizes {
     pub total: u64,
     /// Estimated size of the entries that still exist.
     pub live: u64,
+    /// Memory in use: for write buffers, cached blocks and the indexes of files, or for all entries.
+    pub memory: u64,
 }
 
 /// Writes the content of a blob.

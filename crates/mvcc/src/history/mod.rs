@@ -30,7 +30,6 @@
 // How changes are stored and cached.
 pub(crate) mod change;
 pub(crate) mod record;
-pub(crate) mod record_cache;
 
 mod archive;
 mod error;

@@ -123,6 +123,11 @@ impl Keys {
         fit(&mut self.bytes);
         fit(&mut self.ends);
     }
+
+    /// Returns the heap memory in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        super::heap_bytes(&self.bytes) + super::heap_bytes(&self.ends)
+    }
 }
 
 impl Clone for Keys {
@@ -158,14 +163,6 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::key_index::tests::heap_bytes;
-
-    impl Keys {
-        /// Returns the heap memory in bytes.
-        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
-            heap_bytes(&self.bytes) + heap_bytes(&self.ends)
-        }
-    }
 
     fn all(keys: &Keys) -> Vec<Vec<u8>> {
         (0..keys.len()).map(|i| keys.get(i).to_vec()).collect()

@@ -5,6 +5,7 @@ use stentor_proto::{KeyInterval, Revision};
 
 use super::edit::Changed;
 use super::entry::{Edit, Entry, Head};
+use super::heap_bytes;
 use super::keys::{Keys, clone_with_room, fit, make_room};
 use super::node::{Clip, Summary};
 use super::past::{OlderChanges, Packed};
@@ -275,6 +276,15 @@ impl Leaf {
         fit(&mut self.heads);
         fit(&mut self.recent);
     }
+
+    /// Returns the heap memory in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let past = self
+            .past
+            .as_ref()
+            .map_or(0, |past| heap_bytes(past) + past.iter().map(OlderChanges::memory_bytes).sum::<usize>());
+        self.keys.memory_bytes() + heap_bytes(&self.heads) + heap_bytes(&self.recent) + past
+    }
 }
 
 impl Clone for Leaf {
@@ -296,18 +306,6 @@ mod tests {
     use super::super::Found;
     use super::super::entry::Compaction;
     use super::*;
-    use crate::key_index::tests::{ALLOCATION, heap_bytes};
-
-    impl Leaf {
-        /// Returns the heap memory in bytes.
-        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
-            let past = self.past.as_ref().map_or(0, |past| {
-                let header = size_of::<Vec<OlderChanges>>() + 2 * size_of::<usize>() + ALLOCATION;
-                header + heap_bytes(past) + past.iter().map(OlderChanges::memory_bytes).sum::<usize>()
-            });
-            self.keys.memory_bytes() + heap_bytes(&self.heads) + heap_bytes(&self.recent) + past
-        }
-    }
 
     /// Creates a leaf with one key. Each change is `p` (put) or `d` (delete) with revision and sub-revision.
     fn leaf(changes: &[(char, i64, u32)]) -> Leaf {

@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use stentor_proto::{KeyInterval, Revision};
 
+use super::heap_bytes;
 use super::keys::{Keys, clone_with_room};
 use super::reached::{Point, reached};
 
@@ -123,6 +124,12 @@ impl Log {
         }
         sum
     }
+
+    /// Returns the heap memory in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let blocks = self.levels.blocks.iter().flatten();
+        blocks.map(|block| block.keys.memory_bytes() + heap_bytes(&block.revisions) + heap_bytes(&block.sums)).sum()
+    }
 }
 
 impl Tail {
@@ -185,30 +192,5 @@ impl Block {
         reached(Point::BlockPart);
         let part = self.revisions[from..to].iter().zip(self.sums[from..=to].windows(2));
         part.filter(|(revision, _)| **revision > at).map(|(_, sums)| i64::from(sums[1] - sums[0])).sum()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::key_index::tests::{ALLOCATION, heap_bytes};
-
-    impl Log {
-        /// Returns the heap memory in bytes.
-        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
-            let blocks = self.levels.blocks.iter();
-            let levels: usize = blocks
-                .map(|level| heap_bytes(level) + level.iter().map(|block| block.memory_bytes()).sum::<usize>())
-                .sum();
-            let headers = size_of::<Tail>() + size_of::<Levels>() + 4 * size_of::<usize>() + 2 * ALLOCATION;
-            headers + self.tail.keys.memory_bytes() + heap_bytes(&self.tail.transitions) + levels
-        }
-    }
-
-    impl Block {
-        fn memory_bytes(&self) -> usize {
-            let header = size_of::<Block>() + 2 * size_of::<usize>() + ALLOCATION;
-            header + self.keys.memory_bytes() + heap_bytes(&self.revisions) + heap_bytes(&self.sums)
-        }
     }
 }

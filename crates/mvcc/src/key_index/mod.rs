@@ -74,3 +74,8 @@ pub struct Found {
     /// has it.
     pub newest: Option<Generation>,
 }
+
+/// Returns the heap memory of a vector in bytes. Allocators round sizes up by a sixteenth or more on average.
+fn heap_bytes<T>(items: &Vec<T>) -> usize {
+    items.capacity() * size_of::<T>() * 17 / 16
+}

@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use stentor_proto::{KeyInterval, Revision};
 
+use super::heap_bytes;
 use super::keys::{Keys, clone_with_room, fit, make_room};
 use super::leaf::Leaf;
 use super::reached::{Point, reached};
@@ -188,6 +189,18 @@ impl Node {
         let nearest = (least..=keys.len() - least).min_by_key(|&n| distance(n));
         nearest.unwrap_or(keys.len() / 2)
     }
+
+    /// Returns the heap memory in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of::<Node>()
+            + match self {
+                Node::Leaf(leaf) => leaf.memory_bytes(),
+                Node::Inner(inner) => {
+                    let below: usize = inner.children.iter().map(|child| child.node.memory_bytes()).sum();
+                    inner.lows.memory_bytes() + heap_bytes(&inner.children) + below
+                }
+            }
+    }
 }
 
 impl Inner {
@@ -297,24 +310,4 @@ impl Clone for Inner {
 pub(super) fn separator(left: &[u8], right: &[u8]) -> Vec<u8> {
     let common = left.iter().zip(right).take_while(|(a, b)| a == b).count();
     right[..right.len().min(common + 1)].to_vec()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::key_index::tests::{ALLOCATION, heap_bytes};
-
-    impl Node {
-        /// Returns the heap memory of this subtree in bytes.
-        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
-            let own = size_of::<Node>() + 2 * size_of::<usize>() + ALLOCATION;
-            own + match self {
-                Node::Leaf(leaf) => leaf.memory_bytes(),
-                Node::Inner(inner) => {
-                    let below: usize = inner.children.iter().map(|child| child.node.memory_bytes()).sum();
-                    inner.lows.memory_bytes() + heap_bytes(&inner.children) + below
-                }
-            }
-        }
-    }
 }

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use stentor_proto::Revision;
 
 use super::KeyChange;
+use super::heap_bytes;
 use crate::ChangeId;
 
 /// Maximum length of a chunk. A full chunk is immutable.
@@ -129,6 +130,11 @@ impl OlderChanges {
     fn chunks(&self) -> impl Iterator<Item = &Chunk> {
         std::iter::successors(self.0.as_deref(), |chunk| chunk.before.as_deref())
     }
+
+    /// Returns the heap memory in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.chunks().map(|chunk| size_of::<Chunk>() + heap_bytes(&chunk.changes)).sum()
+    }
 }
 
 impl Chunk {
@@ -156,15 +162,6 @@ impl Drop for Chunk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key_index::tests::{ALLOCATION, heap_bytes};
-
-    impl OlderChanges {
-        /// Returns the heap memory in bytes.
-        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
-            let header = size_of::<Chunk>() + 2 * size_of::<usize>() + ALLOCATION;
-            self.chunks().map(|chunk| header + heap_bytes(&chunk.changes)).sum()
-        }
-    }
 
     fn id(revision: i64, sub: u32) -> ChangeId {
         ChangeId { revision: Revision::new(revision).unwrap(), sub }

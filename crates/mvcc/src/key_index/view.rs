@@ -1,5 +1,5 @@
 use std::io;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use stentor_proto::{KeyInterval, Revision};
@@ -50,12 +50,12 @@ impl IndexView {
     /// costs O(1) unless many keys without relevant changes lie in between; subtrees in which no key exists at `at` are
     /// skipped.
     pub fn range<'a>(&'a self, range: &KeyInterval, at: Revision) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
-        self.range_in(Direction::Ascending, range, at)
+        self.range_in(Direction::Ascending, range, Revision::ZERO..=at)
     }
 
     /// Like [`IndexView::range`], but returns the keys leaf by leaf.
     pub(crate) fn leaves(&self, range: &KeyInterval, at: Revision) -> impl Iterator<Item = LeafRange<'_>> {
-        let mut walk = Walk::new(&self.root, range, Skip::EmptyAt(at), Direction::Ascending);
+        let mut walk = Walk::new(&self.root, range, Skip::Outside(Revision::ZERO, at), Direction::Ascending);
         std::iter::from_fn(move || {
             let (leaf, from, to) = walk.next_leaf()?;
             Some(LeafRange { leaf, from, to, at })
@@ -67,14 +67,16 @@ impl IndexView {
         self.leaves(range, Revision::MAX).flat_map(|part| part.leaf.newest_in(part.from, part.to))
     }
 
-    /// Like [`IndexView::range`], in either direction.
+    /// Like [`IndexView::range`] at the end of `period`, in either direction. Skips the subtrees that haven't changed since
+    /// its start.
     pub(crate) fn range_in<'a>(
         &'a self,
         direction: Direction,
         range: &KeyInterval,
-        at: Revision,
+        period: RangeInclusive<Revision>,
     ) -> impl Iterator<Item = (&'a [u8], Found)> + use<'a> {
-        Walk::new(&self.root, range, Skip::EmptyAt(at), direction)
+        let (since, at) = period.into_inner();
+        Walk::new(&self.root, range, Skip::Outside(since, at), direction)
             .filter_map(move |(key, entry)| Some((key, entry.find(at)?)))
     }
 
@@ -193,6 +195,12 @@ impl IndexView {
         self.summary.live
     }
 
+    /// Returns the memory use in bytes, accurate to a few percent. Visits every node, and includes nodes shared with
+    /// other views.
+    pub fn memory_bytes(&self) -> usize {
+        self.root.memory_bytes() + self.log.memory_bytes()
+    }
+
     pub(super) fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {
         let mut node = &*self.root;
         loop {
@@ -222,10 +230,9 @@ impl<'a> LeafRange<'a> {
         self.leaf.id
     }
 
-    /// Iterates over the keys that exist at the revision of the read, with their changes.
-    pub(crate) fn found(self) -> impl Iterator<Item = (&'a [u8], ChangeId)> {
-        let change = move |i| Some((self.leaf.keys.get(i), self.leaf.entry(i).find(self.at)?.change));
-        (self.from..self.to).filter_map(change)
+    /// Iterates over the keys that exist at the revision of the read.
+    pub(crate) fn keys(self) -> impl Iterator<Item = &'a [u8]> {
+        (self.from..self.to).filter_map(move |i| self.leaf.entry(i).find(self.at).map(|_| self.leaf.keys.get(i)))
     }
 
     /// Returns the changes of the keys that exist at the revision of the read.
@@ -272,12 +279,6 @@ mod tests {
         pub(in crate::key_index) fn entries(&self) -> impl Iterator<Item = KeyEntry<'_>> {
             let empty = self.entry(b"").map(|entry| KeyEntry { key: b"", entry });
             empty.into_iter().chain(self.entries_in(&KeyInterval::all()))
-        }
-
-        /// Returns the memory use in bytes, accurate to a few percent. Visits every node, and includes nodes shared with
-        /// other views.
-        pub(in crate::key_index) fn memory_bytes(&self) -> usize {
-            size_of::<IndexView>() + self.root.memory_bytes() + self.log.memory_bytes()
         }
     }
 }

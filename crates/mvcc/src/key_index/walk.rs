@@ -30,8 +30,8 @@ pub(crate) enum Direction {
 #[derive(Clone, Copy)]
 pub(super) enum Skip {
     Nothing,
-    /// Those in which no key exists at this revision.
-    EmptyAt(Revision),
+    /// Those whose changes are all below the first revision, or in which no key exists at the second.
+    Outside(Revision, Revision),
     /// Those whose changes are all below this revision.
     OlderThan(Revision),
 }
@@ -89,7 +89,7 @@ impl<'a> Walk<'a> {
             };
             let is_skipped = match self.skip {
                 Skip::Nothing => false,
-                Skip::EmptyAt(at) => child.summary.nothing_at(at),
+                Skip::Outside(since, at) => child.summary.newest < since || child.summary.nothing_at(at),
                 Skip::OlderThan(from) => child.summary.newest < from,
             };
             if is_skipped {

@@ -1,14 +1,17 @@
 //! Reads. A [`View`](view::View) holds one published state, and answers from its key index and from history.
+//!
+//! A response is built in three layers: `range` selects keys, `cursor` reads their pairs a piece at a time, and `encoder`
+//! puts the pieces into a message.
 
-mod batch;
-mod cost;
-pub(crate) mod encode;
+pub(crate) mod cache;
+pub(crate) mod cursor;
+pub(crate) mod encoder;
 pub(crate) mod hash;
-pub(crate) mod limits;
-pub(crate) mod list_cache;
-pub(crate) mod pairs;
+mod pairs;
 pub(crate) mod range;
-pub(crate) mod segments;
 pub(crate) mod source;
 pub(crate) mod state;
 pub(crate) mod view;
+
+#[cfg(test)]
+mod tests;

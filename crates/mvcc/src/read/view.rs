@@ -33,8 +33,8 @@ pub struct View {
 }
 
 impl View {
-    pub(crate) fn new(state: PublishedState) -> View {
-        View { state: Arc::new(state) }
+    pub(crate) fn new(state: impl Into<Arc<PublishedState>>) -> View {
+        View { state: state.into() }
     }
 
     pub(crate) fn state(&self) -> &Arc<PublishedState> {
@@ -115,7 +115,7 @@ impl View {
     /// Returns [`EtcdError::FutureRev`] or [`EtcdError::Compacted`] if the revision can't be read, or an error of the
     /// storage engine.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResult, Error> {
-        range::range(&*self.state, request)
+        range::range(&self.state, request)
     }
 
     /// Returns the pair of a key at a revision, or `None` if it didn't exist. Pairs below the compacted revision are
@@ -173,7 +173,7 @@ impl View {
         let mut keys = Vec::new();
         for (at, change) in changes.iter().enumerate() {
             let Some(before) = change.previous.filter(|before| before.revision < change.id.revision) else { continue };
-            match self.state.cache.get(before) {
+            match self.state.cache.record(before) {
                 Some(record) => pairs[at] = (!record.is_delete()).then(|| record.encoded_pair().clone()),
                 None => {
                     positions.push(at);
@@ -288,25 +288,23 @@ mod tests {
 
     #[test]
     fn pairs_that_are_read_together_equal_single_ones() {
-        for cache_bytes in [0, 1 << 20] {
-            let options = Options { cache_bytes, ..Options::default() };
-            let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap();
-            let put = PutRequest { key: "k".into(), value: vec![1; 100].into(), ..Default::default() };
-            let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
-            (0..2).for_each(|_| drop(store.put(put.clone()).unwrap()));
-            store.delete_range(delete.clone()).unwrap();
-            store.put(put.clone()).unwrap();
-            store.delete_range(delete).unwrap();
+        let options = Options::default();
+        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap();
+        let put = PutRequest { key: "k".into(), value: vec![1; 100].into(), ..Default::default() };
+        let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
+        (0..2).for_each(|_| drop(store.put(put.clone()).unwrap()));
+        store.delete_range(delete.clone()).unwrap();
+        store.put(put.clone()).unwrap();
+        store.delete_range(delete).unwrap();
 
-            let view = store.view();
-            let records: Vec<_> = view.history(view.complete_from(), view.revision()).unwrap().flatten().collect();
-            let changes: Vec<_> = records.iter().collect();
-            let single = |change| view.pair_before(change).unwrap().map(|pair| pair.encode_to_vec().into());
-            let pairs = view.pairs_before(&changes, usize::MAX).unwrap();
-            assert_eq!(pairs, records.iter().map(single).collect::<Vec<_>>());
-            assert_eq!(pairs.iter().flatten().count(), 3);
-            let within_limit = view.pairs_before(&changes, 50).unwrap().into_iter().flatten().count();
-            assert_eq!(within_limit, if cache_bytes == 0 { 1 } else { 3 }, "cached pairs take no more memory");
-        }
+        let view = store.view();
+        let records: Vec<_> = view.history(view.complete_from(), view.revision()).unwrap().flatten().collect();
+        let changes: Vec<_> = records.iter().collect();
+        let single = |change| view.pair_before(change).unwrap().map(|pair| pair.encode_to_vec().into());
+        let pairs = view.pairs_before(&changes, usize::MAX).unwrap();
+        assert_eq!(pairs, records.iter().map(single).collect::<Vec<_>>());
+        assert_eq!(pairs.iter().flatten().count(), 3);
+        let within_limit = view.pairs_before(&changes, 50).unwrap().into_iter().flatten().count();
+        assert_eq!(within_limit, 1);
     }
 }

@@ -29,8 +29,7 @@ use crate::read::state::{Epoch, PublishedState};
 use crate::store::compaction::Compactor;
 use crate::store::index_checkpoint::{LastCheckpoint, replay_cost};
 use crate::{
-    Commit, Error, EvictedBytes, Extension, Group, LeftOut, Observer, Options, Published, Responses, View, check,
-    failpoints, meta,
+    Commit, Error, Extension, Group, LeftOut, Observer, Options, Published, Responses, View, check, failpoints, meta,
 };
 
 /// Room for the record of the progress in a batch, in bytes.
@@ -56,7 +55,6 @@ pub struct Store<E = ()> {
     checkpointing: Mutex<()>,
     /// [Cost](replay_cost) of the changes written or read from history. Indicates how much a checkpoint would save.
     history_cost: AtomicU64,
-    evicted: EvictedBytes,
     pub(crate) options: Options,
 }
 
@@ -153,8 +151,7 @@ impl<E: Extension> Store<E> {
     /// # Errors
     /// Returns the errors of [`Store::open`] and [`Extension::load`].
     pub fn open_with(engine: Arc<dyn Engine>, options: Options) -> Result<Store<E>, Error> {
-        let evicted = EvictedBytes::default();
-        let opened = open::load::<E>(engine, options.cache_bytes, evicted.clone(), &*options.is_stopping)?;
+        let opened = open::load::<E>(engine, options.cache_bytes, &*options.is_stopping)?;
         Ok(Store {
             published: ArcSwap::from_pointee(opened.published),
             writer: sync::Mutex::new(Writer::new(opened.index)),
@@ -164,14 +161,19 @@ impl<E: Extension> Store<E> {
             checkpoint: Mutex::new(opened.checkpoint),
             checkpointing: Mutex::new(()),
             history_cost: AtomicU64::new(opened.cost),
-            evicted,
             options,
         })
     }
 
-    /// Returns the counter of cached bytes that are in memory only because responses refer to them.
-    pub fn evicted_bytes(&self) -> &EvictedBytes {
-        &self.evicted
+    /// Returns the memory in bytes that the cache of pairs uses now.
+    pub fn cache_bytes(&self) -> u64 {
+        self.view().state().cache.bytes()
+    }
+
+    /// Frees the cached pairs that weren't read since the last call. Call it every few minutes: the cache admits a pair
+    /// that is read twice between two calls.
+    pub fn expire_cache(&self) {
+        self.view().state().cache.expire();
     }
 
     /// Returns a view of the current state.
@@ -339,7 +341,7 @@ impl<E: Extension> Store<E> {
         let state = PublishedState {
             engine: base.engine.clone(),
             cache: base.cache.clone(),
-            lists: base.lists.clone(),
+            pinned: None,
             index: index.view(),
             attachments,
             revision,
@@ -429,7 +431,7 @@ impl<E: Extension> Store<E> {
     pub fn replace(&self, engine: Arc<dyn Engine>) -> Result<(), Error> {
         let _answering = self.answer_guard();
         // Load before taking the locks: this is slow, and the only step that can fail.
-        let opened = open::load::<E>(engine, self.options.cache_bytes, self.evicted.clone(), &|| false)?;
+        let opened = open::load::<E>(engine, self.options.cache_bytes, &|| false)?;
         let mut compactor = self.compactor.lock();
         let mut checkpoint = self.checkpoint.lock();
         let mut writer = self.writer();

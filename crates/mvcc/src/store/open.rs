@@ -13,11 +13,10 @@ use super::scanned_sizes::ScannedSizes;
 use crate::checksum::Sums;
 use crate::discarded::Discarded;
 use crate::engine::{Engine, Family};
-use crate::history::record_cache::RecordCache;
 use crate::key_index::KeyIndex;
-use crate::read::list_cache::ListCache;
+use crate::read::cache::Cache;
 use crate::read::state::{Epoch, PublishedState};
-use crate::{Error, EvictedBytes, Extension, Published, View, meta};
+use crate::{Error, Extension, Published, View, meta};
 
 pub(crate) struct Opened<E> {
     pub(crate) published: Published<E>,
@@ -32,11 +31,10 @@ pub(crate) struct Opened<E> {
 /// of reclaiming space examines the others.
 const MAX_RETAINED_CHANGES: usize = 10_000;
 
-/// Loads the in-memory state. `cache_bytes` is the total size of both caches.
+/// Loads the in-memory state.
 pub(crate) fn load<E: Extension>(
     engine: Arc<dyn Engine>,
     cache_bytes: usize,
-    evicted: EvictedBytes,
     is_stopping: &(dyn Fn() -> bool + Sync),
 ) -> Result<Opened<E>, Error> {
     if engine.get(Family::Meta, meta::RESTORING)?.is_some() {
@@ -89,8 +87,8 @@ pub(crate) fn load<E: Extension>(
         sums,
         epoch: Arc::new(Epoch),
         engine,
-        cache: Arc::new(RecordCache::new(cache_bytes / 2)),
-        lists: Arc::new(ListCache::new(cache_bytes / 2, evicted)),
+        pinned: None,
+        cache: Arc::new(Cache::new(cache_bytes)),
     };
     let view = View::new(state.clone());
     let retained = Retained::new(compaction_finished).count(&view, &ScannedSizes::default(), MAX_RETAINED_CHANGES);

@@ -13,8 +13,7 @@ pub struct Options {
     pub wall_clock: fn() -> u64,
     /// Maximum number of compares, and of operations per branch, for [`Store::txn`](crate::Store::txn).
     pub max_txn_ops: usize,
-    /// Size in bytes of the caches for key-value pairs: one half for pairs that are read individually, the other for
-    /// lists. Default: 64 MiB.
+    /// Maximum size in bytes of the cache for key-value pairs that are read repeatedly. Default: 64 MiB.
     pub cache_bytes: usize,
     /// Approximate memory in bytes for the tombstones of a group. Those of larger deletes go straight to the engine,
     /// and observers get a [partial](crate::Commit::left_out) commit. Default: 8 MiB, about 50,000 short keys.

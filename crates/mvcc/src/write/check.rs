@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -68,6 +69,46 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), EtcdError> {
     writes(&request.success)?;
     writes(&request.failure)?;
     Ok(())
+}
+
+/// Counts the compares and operations of an encoded `TxnRequest`, without building them. A decoded transaction can take a
+/// hundred times the memory of its message. Counting ends where the message is malformed, as decoding does.
+///
+/// # Errors
+/// Returns `TooManyOps` if a list is too long or too deeply nested. This doesn't replace [`txn()`], since decoding may merge lists.
+pub fn encoded_txn(message: &[u8], max_ops: usize) -> Result<usize, EtcdError> {
+    encoded_ops(message, max_ops, MAX_NESTED_TXNS)
+}
+
+fn encoded_ops(message: &[u8], max_ops: usize, max_nested: usize) -> Result<usize, EtcdError> {
+    // The fields `compare`, `success` and `failure`.
+    let mut counts = [0; 3];
+    nested_messages(message).filter(|(field, _)| *field <= 3).for_each(|(field, _)| counts[field as usize - 1] += 1);
+    let left = max_ops.checked_sub(counts.into_iter().fold(0, usize::max)).ok_or(EtcdError::TooManyOps)?;
+    let mut all = counts.into_iter().sum();
+    for (_, op) in nested_messages(message).filter(|(field, _)| matches!(field, 2 | 3)) {
+        // The field `request_txn`.
+        for (_, nested) in nested_messages(op).filter(|(field, _)| *field == 4) {
+            all += encoded_ops(nested, left, max_nested.checked_sub(1).ok_or(EtcdError::TooManyOps)?)?;
+        }
+    }
+    Ok(all)
+}
+
+/// Iterates over the length-delimited fields of a message, with their numbers.
+fn nested_messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        while !rest.is_empty() {
+            work::add(work::KEY);
+            let (field, kind) = decode_key(&mut rest).ok()?;
+            if kind == WireType::LengthDelimited {
+                let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+                return Some((field, rest.split_off(..length)?));
+            }
+            skip_field(kind, field, &mut rest, DecodeContext::default()).ok()?;
+        }
+        None
+    })
 }
 
 fn ops(request: &TxnRequest, max_ops: usize, max_nested: usize) -> Result<(), EtcdError> {

@@ -15,12 +15,13 @@ use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
-use super::deferred::{OperationReads, Pairs};
+use super::deferred::OperationRead;
 use super::large_delete::{DeletedKeys, LargeDelete};
 use crate::checksum::Sums;
 use crate::engine::{Batch, Family};
 use crate::history::record;
 use crate::key_index::{Generation, IndexView, KeyIndex};
+use crate::read::cursor::{Cursor, Field};
 use crate::read::source::Source;
 use crate::read::state::PublishedState;
 use crate::txn::{self, ChosenBranch, revision_header};
@@ -94,8 +95,8 @@ pub struct Group<'a, E = ()> {
     /// Number of changes made by the current write.
     changes: u32,
     /// Reads that complete the response to the current write.
-    deferred: Vec<OperationReads>,
-    /// Position of the current operation, as in [`OperationReads::operation`].
+    deferred: Vec<OperationRead>,
+    /// Position of the current operation, as in [`OperationRead`].
     operation: usize,
     /// Current state as seen by the ranges of the write; reset by each change.
     seen: Option<View>,
@@ -331,7 +332,7 @@ impl<E: Extension> Group<'_, E> {
             self.revision = self.revision.next();
             self.changes = 0;
         }
-        Ok(Deferred::new(response?, self.base, deferred))
+        Ok(Deferred::new(response?, deferred))
     }
 
     fn run_txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Error> {
@@ -382,12 +383,19 @@ impl<E: Extension> Group<'_, E> {
 
     /// Records the read of a range, which was checked before, and returns what is known of its answer.
     fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, Error> {
+        self.defer_range(Field::Kvs, range)?;
+        Ok(RangeResponse { header: Some(revision_header(self.current())), ..RangeResponse::default() })
+    }
+
+    /// Records the read of a range in the present state, for the response to the current operation.
+    fn defer_range(&mut self, field: Field, range: &RangeRequest) -> Result<(), Error> {
         if !self.is_awaited {
-            return Ok(RangeResponse::default());
+            return Ok(());
         }
-        if let Some((response, found)) = txn::single(self, range)? {
-            self.defer(found);
-            return Ok(response);
+        // A single key needs no view of the index, after which the next change would have to copy its path.
+        if let Some(found) = txn::single(self, range)? {
+            self.defer_change(field, found);
+            return Ok(());
         }
         let revision = self.current();
         let view = self.seen.get_or_insert_with(|| {
@@ -395,19 +403,16 @@ impl<E: Extension> Group<'_, E> {
             let compacted = self.compacted;
             View::new(PublishedState { index, revision, compacted, ..PublishedState::clone(self.base) })
         });
-        let pairs = Pairs::Range(view.clone(), range.clone());
-        self.deferred.push(OperationReads { operation: self.operation, pairs });
-        Ok(RangeResponse::default())
+        let mut cursor = Cursor::range(view.clone(), field, range)?;
+        cursor.is_within_revision = self.changes > 0;
+        self.deferred.push((self.operation, cursor));
+        Ok(())
     }
 
-    /// Records the read of the pairs written by `changes`, for the response to the current operation.
-    fn defer(&mut self, changes: impl IntoIterator<Item = ChangeId>) {
-        if !self.is_awaited {
-            return;
-        }
-        let changes: Vec<ChangeId> = changes.into_iter().collect();
-        if !changes.is_empty() {
-            self.deferred.push(OperationReads { operation: self.operation, pairs: Pairs::Changes(changes) });
+    /// Records the read of the pair that a change has written, for the response to the current operation.
+    fn defer_change(&mut self, field: Field, change: Option<ChangeId>) {
+        if let Some(change) = change.filter(|_| self.is_awaited) {
+            self.deferred.push((self.operation, Cursor::change(View::new(self.base.clone()), field, change)));
         }
     }
 
@@ -425,7 +430,7 @@ impl<E: Extension> Group<'_, E> {
             _ => put.value.clone(),
         };
         if put.prev_kv {
-            self.defer(found.map(|found| found.change));
+            self.defer_change(Field::PrevKv, found.map(|found| found.change));
         }
         let lease = if put.ignore_lease { self.attachments.lease_of(&put.key) } else { LeaseId::new(put.lease) };
         let id = self.next_change();
@@ -445,9 +450,9 @@ impl<E: Extension> Group<'_, E> {
 
     fn delete_pairs(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         let range = KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone());
-        if delete.prev_kv && self.is_awaited {
-            let changes: Vec<ChangeId> = self.index.newest(&range).map(|key| key.change).collect();
-            self.defer(changes);
+        if delete.prev_kv {
+            let DeleteRangeRequest { key, range_end, .. } = delete.clone();
+            self.defer_range(Field::PrevKvs, &RangeRequest { key, range_end, ..RangeRequest::default() })?;
         }
         let before = self.changes;
         match self.few(self.index.range(&range, Revision::MAX).map(|(key, _)| key)) {
@@ -580,16 +585,10 @@ impl<E: Extension> Source for Group<'_, E> {
         &self.attachments
     }
 
-    fn records(&self, ids: &[ChangeId]) -> Result<Vec<Record>, Error> {
-        let own = |id: &ChangeId| self.records.binary_search_by_key(id, |r| r.id).ok().map(|at| &self.records[at]);
-        if self.records.is_empty() || ids.iter().all(|id| own(id).is_none()) {
-            return self.base.records(ids);
+    fn record(&self, id: ChangeId) -> Result<Record, Error> {
+        match self.records.binary_search_by_key(&id, |record| record.id) {
+            Ok(own) => Ok(self.records[own].clone()),
+            Err(_) => self.base.record(id),
         }
-        ids.iter()
-            .map(|id| match own(id) {
-                Some(record) => Ok(record.clone()),
-                None => self.base.record(*id),
-            })
-            .collect()
     }
 }

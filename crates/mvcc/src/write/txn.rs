@@ -10,9 +10,9 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
-use super::deferred::{OperationReads, Pairs};
 use crate::key_index::Newest;
-use crate::read::encode::{check_work, is_plain};
+use crate::read::cursor::{Cursor, Field};
+use crate::read::range::Selection;
 use crate::read::source::Source;
 use crate::{ChangeId, Deferred, Error, LeaseId, RangeResult, View, work};
 
@@ -70,9 +70,6 @@ const HASHED_PER_BYTE: usize = 16;
 
 /// Cost in bytes of a compared value, in addition to its length.
 const COMPARED_VALUE_BYTES: usize = 512;
-
-/// Number of values read at a time for a compare.
-const COMPARED_AT_ONCE: usize = 16;
 
 /// Subtracts `bytes` from the number that a transaction may still read, or fails with `TooManyOps`.
 pub(crate) fn charge(read_budget: &mut u64, bytes: usize) -> Result<(), EtcdError> {
@@ -137,6 +134,7 @@ fn numbers_hold(
 ) -> Result<bool, Error> {
     let expected = expected(compare);
     for (number, bytes) in numbers {
+        work::check(0)?;
         charge(read_budget, bytes)?;
         if !matches(compare, number.cmp(&expected)) {
             return Ok(false);
@@ -149,26 +147,21 @@ fn numbers_hold(
 fn values_hold(
     source: &impl Source,
     compare: &Compare,
-    mut changes: impl Iterator<Item = ChangeId>,
+    changes: impl Iterator<Item = ChangeId>,
     read_budget: &mut u64,
 ) -> Result<bool, Error> {
     let expected = match &compare.target_union {
         Some(TargetUnion::Value(value)) => &value[..],
         _ => &[],
     };
-    loop {
-        let together: Vec<ChangeId> = changes.by_ref().take(COMPARED_AT_ONCE).collect();
-        if together.is_empty() {
-            return Ok(true);
-        }
-        for record in source.records(&together)? {
-            let pair = source.pair_of(&record)?;
-            charge(read_budget, COMPARED_VALUE_BYTES + pair.value.len())?;
-            if !matches(compare, pair.value[..].cmp(expected)) {
-                return Ok(false);
-            }
+    for change in changes {
+        let pair = source.pair_of(&source.record(change)?)?;
+        charge(read_budget, COMPARED_VALUE_BYTES + pair.value.len())?;
+        if !matches(compare, pair.value[..].cmp(expected)) {
+            return Ok(false);
         }
     }
+    Ok(true)
 }
 
 /// Returns the operand for the compare's target. Like in etcd it is 0 if it is missing or belongs to another target.
@@ -258,37 +251,36 @@ impl View {
         let source = &**self.state();
         let chosen = choose(source, request, &mut { MAX_READ_BYTES })?;
         check(source, request, &chosen, &|_| true)?;
+        let header = Some(revision_header(source.current()));
         let mut responses = Vec::new();
-        let mut deferred = Vec::new();
+        let mut reads = Vec::new();
         for op in branch(request, chosen.succeeded) {
             let Some(Request::RequestRange(range)) = &op.request else { continue };
-            let (response, pairs) = match single(source, range)? {
-                Some((response, found)) => (response, found.map(|change| Pairs::Changes(vec![change]))),
-                None => (RangeResponse::default(), Some(Pairs::Range(self.clone(), range.clone()))),
-            };
+            let response = RangeResponse { header, ..RangeResponse::default() };
             responses.push(ResponseOp { response: Some(Response::ResponseRange(response)) });
-            deferred.extend(pairs.map(|pairs| OperationReads { operation: responses.len(), pairs }));
+            reads.extend(cursor(self, range)?.map(|cursor| (responses.len(), cursor)));
         }
-        let header = Some(revision_header(source.current()));
-        let response = TxnResponse { header, succeeded: chosen.succeeded, responses };
-        Ok(Deferred::new(response, self.state(), deferred))
+        Ok(Deferred::new(TxnResponse { header, succeeded: chosen.succeeded, responses }, reads))
     }
 }
 
-/// Looks up a range of a single key without options: returns the answer without the pair, and the change that wrote the
-/// pair. Returns `None` for other ranges.
-pub(crate) fn single(
-    source: &impl Source,
-    range: &RangeRequest,
-) -> Result<Option<(RangeResponse, Option<ChangeId>)>, Error> {
-    if !range.range_end.is_empty() || !is_plain(range) {
+/// Returns the cursor for the pairs of a range, or `None` if there certainly are none.
+pub(crate) fn cursor(view: &View, range: &RangeRequest) -> Result<Option<Cursor>, Error> {
+    Ok(match single(&**view.state(), range)? {
+        Some(found) => found.map(|change| Cursor::change(view.clone(), Field::Kvs, change)),
+        None => Some(Cursor::range(view.clone(), Field::Kvs, range)?),
+    })
+}
+
+/// Looks up a range of a single key without options, and returns the change that wrote its pair, if any. Returns `None`
+/// for other ranges.
+pub(crate) fn single(source: &impl Source, range: &RangeRequest) -> Result<Option<Option<ChangeId>>, Error> {
+    let selection = Selection::new(range, source.readable(range.revision)?);
+    if !range.range_end.is_empty() || !selection.is_plain() {
         return Ok(None);
     }
-    check_work(source, range)?;
-    let found = source.index().get(&range.key, source.readable(range.revision)?);
-    let header = Some(revision_header(source.current()));
-    let response = RangeResponse { header, count: found.is_some().into(), ..RangeResponse::default() };
-    Ok(Some((response, found.map(|found| found.change))))
+    selection.check_work(source)?;
+    Ok(Some(source.index().get(&range.key, selection.at).map(|found| found.change)))
 }
 
 /// Creates a header with only a revision.

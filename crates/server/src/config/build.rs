@@ -70,8 +70,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         },
         max_txn_ops: bounded(values, "max-txn-ops")?,
         max_request_bytes: bounded(values, "max-request-bytes")?,
-        max_answer_bytes: memory_size(values, "max-answer-bytes", memory::ANSWERS)? as u64,
-        cache_bytes: memory_size(values, "cache-bytes", memory::CACHES)?,
+        memory: memory::memory(values.uint("memory-bytes")),
         delete_summary_bytes: stentor_mvcc::Options::default().delete_summary_bytes,
         auto_compaction: auto_compaction(values)?,
         history_retention: history_retention(values)?,
@@ -116,7 +115,6 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
             ],
         )?,
         wait_cluster_ready_timeout: values.duration("experimental-wait-cluster-ready-timeout"),
-        max_buffer_bytes: memory_size(values, "max-buffer-bytes", memory::BUFFERS)?,
         max_concurrent_streams: bounded(values, "max-concurrent-streams")?,
         keepalive: keepalive(values),
         snapshots,
@@ -353,14 +351,6 @@ fn bounded<T: TryFrom<u64>>(values: &Values, name: &str) -> Result<T, ConfigErro
     match T::try_from(number) {
         Ok(fits) if number > 0 => Ok(fits),
         _ => Err(usage!("--{name}: {number} is out of range")),
-    }
-}
-
-/// Returns a size in bytes, for which 0 stands for a portion of the available memory.
-fn memory_size(values: &Values, name: &str, default: memory::Portion) -> Result<usize, ConfigError> {
-    match values.uint(name) {
-        0 => Ok(default.of(memory::available_bytes()) as usize),
-        _ => bounded(values, name),
     }
 }
 

@@ -40,8 +40,6 @@ use std::time::Duration;
 
 pub use error::ConfigError;
 pub use journal::JournalConfig;
-#[cfg(feature = "rocksdb")]
-pub(crate) use memory::default_cache_bytes;
 pub use relay::RelayConfig;
 pub use snapshots::SnapshotConfig;
 
@@ -171,8 +169,6 @@ pub struct Config {
     pub initial_cluster_state: InitialClusterState,
     /// Time after which systemd is told that the server has started, even if it still waits for its cluster.
     pub wait_cluster_ready_timeout: Duration,
-    /// Maximum memory for unanswered requests, and for responses that clients have not read, in bytes.
-    pub max_buffer_bytes: usize,
     /// Maximum number of concurrent streams on one client connection.
     pub max_concurrent_streams: u32,
     /// Keepalive settings of client connections.

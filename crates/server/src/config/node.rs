@@ -4,17 +4,15 @@ use stentor_watch::HubOptions;
 
 use super::Config;
 
-/// Size of each of the watchers' caches if the store is in memory, where reading history is cheap.
-const WATCH_CACHE_BYTES_IN_MEMORY: usize = 4 << 20;
-
 impl Config {
     /// Returns the settings of watchers.
     pub(crate) fn hub(&self) -> HubOptions {
-        let bytes = WATCH_CACHE_BYTES_IN_MEMORY;
-        let options = HubOptions { compacted_start: self.compacted_start, ..HubOptions::default() };
-        match self.node.is_in_memory {
-            true => HubOptions { recent_bytes: bytes, cache_bytes: bytes, ..options },
-            false => options,
+        let unit = self.node.memory.unit_bytes;
+        HubOptions {
+            recent_bytes: unit,
+            cache_bytes: unit / 2 * 3,
+            compacted_start: self.compacted_start,
+            ..HubOptions::default()
         }
     }
 
@@ -22,5 +20,8 @@ impl Config {
     pub(super) fn keep_in_memory(&mut self) {
         self.data_dir.clear();
         self.node.is_in_memory = true;
+        // Reading the store is cheap, so caches would only hold second copies.
+        self.node.memory.unit_bytes /= 2;
+        self.node.memory.cache_bytes /= 16;
     }
 }

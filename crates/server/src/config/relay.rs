@@ -12,9 +12,6 @@ use super::{Config, InitialClusterState};
 /// Time for which a relay keeps history by default. Older revisions are read from the source.
 const HISTORY: Duration = Duration::from_secs(600);
 
-/// Default size of the cache for a copy in memory, where it saves no disk access.
-const CACHE_BYTES_IN_MEMORY: usize = 8 << 20;
-
 /// Subdirectory of the data directory with the copy of the source.
 pub(crate) const COPY: &str = "relay-copy";
 
@@ -105,9 +102,6 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
         None => {
             config.keep_in_memory();
             config.node.snapshot_catchup_entries = 1;
-            if values.uint("cache-bytes") == 0 {
-                config.node.cache_bytes = config.node.cache_bytes.min(CACHE_BYTES_IN_MEMORY);
-            }
         }
     }
     Ok(Config { relay: Some(relay), ..config })

@@ -363,10 +363,10 @@ fn misspelled_flags_get_a_suggestion() {
         let error = error(&[flag]).to_string();
         assert!(error.ends_with(meant), "{flag}: {error}");
     }
-    let (_, warnings) = run(&[], &[("ETCD_DATADIR", "a"), ("STENTOR_CACHE_BYTE", "1"), ("ETCD_PORT", "1")]).unwrap();
+    let (_, warnings) = run(&[], &[("ETCD_DATADIR", "a"), ("STENTOR_MEMORY_BYTE", "1"), ("ETCD_PORT", "1")]).unwrap();
     assert!(warnings[0].ends_with("ETCD_DATADIR; did you mean ETCD_DATA_DIR?"), "{warnings:?}");
     assert!(warnings[1].ends_with("ETCD_PORT"), "{warnings:?}");
-    assert!(warnings[2].ends_with("; did you mean STENTOR_CACHE_BYTES?"), "{warnings:?}");
+    assert!(warnings[2].ends_with("; did you mean STENTOR_MEMORY_BYTES?"), "{warnings:?}");
     let (_, warnings) = run_file("data-dri: a", &[], &[]).unwrap();
     assert!(warnings[0].ends_with("; did you mean data-dir?"), "{warnings:?}");
     let error = run_file("cert-dri: a", &[], &[]).unwrap_err().to_string();

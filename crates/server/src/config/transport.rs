@@ -66,12 +66,12 @@ impl Config {
             max_concurrent_streams: Some(self.max_concurrent_streams).filter(|max| *max != u32::MAX),
             keepalive: self.keepalive,
             max_message_bytes: self.max_message_bytes(),
-            max_buffer_bytes: self.max_buffer_bytes,
+            max_buffer_bytes: self.node.memory.buffer_bytes,
             slow_call: self.warning_unary_request_duration,
             waiting_calls: &WAITING,
             urgent_calls: URGENT,
-            // Lets about 700 uploads wait, each of which may fill its window.
-            stream_window_bytes: (self.max_buffer_bytes / 2048).clamp(64 << 10, MAX_WINDOW_BYTES) as u32,
+            // Lets about 900 uploads wait, each of which may fill its window.
+            stream_window_bytes: (self.node.memory.buffer_bytes / 2048).clamp(64 << 10, MAX_WINDOW_BYTES) as u32,
         }
     }
 

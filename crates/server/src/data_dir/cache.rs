@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use stentor_mvcc::engine::EngineError;
-use stentor_node::Storage;
+use stentor_node::{Memory, Storage};
 use stentor_proto::durable;
 
 use super::files::{create_private, unless_missing};
@@ -57,7 +57,7 @@ impl Cache {
     }
 
     /// Opens the store, and creates it if there is none.
-    pub(crate) fn open(&self, cache_bytes: usize) -> Result<Storage, DataDirError> {
+    pub(crate) fn open(&self, memory: Memory) -> Result<Storage, DataDirError> {
         let cache = self.path.join(CACHE);
         let failed = |cause| self.failed(cause);
         create_private(&cache).map_err(failed)?;
@@ -66,7 +66,7 @@ impl Cache {
         }
         // The cache has no log of Raft, yet must show after a crash what the database has lost. So it uses the engine's
         // log: frequent flushes would each leave a table.
-        let mut options = stores::options(cache_bytes);
+        let mut options = stores::options(memory);
         options.write_ahead_log = true;
         let (engine, received) = stores::open(&cache, IfMissing::Create, options).map_err(|error| match error {
             EngineError::NeedsLog(_) => Fault::Noted("the cache has an earlier format".to_owned()).into(),
@@ -116,9 +116,10 @@ mod tests {
     fn a_cache_and_the_data_of_a_raft_member_are_never_mixed() {
         let cache = tempfile::tempdir().unwrap();
         let raft = tempfile::tempdir().unwrap();
-        let for_raft =
-            |path: &Path| DataDir::lock(path, &path.join(LOG)).and_then(|directory| directory.open(false, 0));
-        Cache::lock(cache.path()).unwrap().open(0).unwrap();
+        let for_raft = |path: &Path| {
+            DataDir::lock(path, &path.join(LOG)).and_then(|directory| directory.open(false, Memory::of(0)))
+        };
+        Cache::lock(cache.path()).unwrap().open(Memory::of(0)).unwrap();
         for_raft(raft.path()).unwrap();
         let before = [&cache, &raft].map(|folder| files::names(folder.path()).unwrap());
 
@@ -142,13 +143,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::lock(folder.path()).unwrap();
         assert!(matches!(Cache::lock(folder.path()), Err(DataDirError::InUse { .. })));
-        let storage = cache.open(0).unwrap();
+        let storage = cache.open(Memory::of(0)).unwrap();
         assert!(cache.is_open().unwrap());
         drop(storage);
         cache.note_damage(&Fault::StoreEmpty).unwrap();
-        assert!(cache.open(0).err().unwrap().is_damage());
+        assert!(cache.open(Memory::of(0)).err().unwrap().is_damage());
         cache.set_aside().unwrap();
-        cache.open(0).unwrap();
+        cache.open(Memory::of(0)).unwrap();
         assert!(aside::earlier(folder.path()).unwrap()[0].join(CACHE).join(DAMAGE).exists());
 
         (1..MAX_DAMAGED).for_each(|number| fs::create_dir(folder.path().join(format!("damaged.{number}"))).unwrap());

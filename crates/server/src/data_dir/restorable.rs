@@ -30,7 +30,7 @@ impl Restorable {
         let (engine, source) = match Contents::of(path, &path.join(LOG)) {
             Err(DataDirError::OfJournal { .. }) => {
                 let cache = Cache::lock(path)?;
-                (cache.open(0)?.engine, Source::Cache { _lock: cache })
+                (cache.open(stentor_node::Memory::of(0))?.engine, Source::Cache { _lock: cache })
             }
             Ok(contents) if contents.awaits_restore() => {
                 let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);

@@ -9,12 +9,12 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Engine, EngineError};
-use stentor_node::Received;
+use stentor_node::{Memory, Received};
 use stentor_proto::durable;
 use tracing::warn;
 
 use super::{STORE, aside, files};
-use crate::{config, descriptors};
+use crate::descriptors;
 
 /// File that names the current store. Without it, the current store is the initial one.
 const PRESENT: &str = "store.present";
@@ -110,14 +110,12 @@ pub(super) fn open(
     Ok((engine, stores))
 }
 
-/// Options for opening a store whose caches of key-value pairs have `cache_bytes`. It keeps as many tables open as the
-/// file descriptor limit allows.
-pub(super) fn options(cache_bytes: usize) -> Options {
-    let buffer = |bytes: usize| (bytes / 16).max(4 << 20);
+/// Options for opening a store. It keeps as many tables open as the file descriptor limit allows.
+pub(super) fn options(memory: Memory) -> Options {
     Options {
-        // Pairs that are read repeatedly have caches of their own, so the block cache can be small.
-        block_cache_bytes: buffer(cache_bytes),
-        memtable_bytes: buffer(config::default_cache_bytes() as usize),
+        // Pairs that are read repeatedly have a cache of their own, so the block cache can be small.
+        block_cache_bytes: memory.unit_bytes / 4,
+        memtable_bytes: memory.unit_bytes,
         max_open_tables: descriptors::open_tables(descriptors::limit()),
         ..Options::replayed()
     }
@@ -314,7 +312,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-        super::open(path, IfMissing::Create, options(0))
+        super::open(path, IfMissing::Create, options(Memory::of(0)))
     }
 
     fn fill(engine: &Arc<dyn Engine>, index: u64) {

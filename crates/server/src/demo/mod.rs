@@ -49,7 +49,7 @@ pub fn run(listen: Option<SocketAddr>) -> Result<(), BoxError> {
 fn config(address: SocketAddr) -> Result<Config, BoxError> {
     let flags = format!(
         "--name=demo --listen-client-urls=http://{address} --ui-write --quota-backend-bytes={QUOTA_MIB}MiB \
-         --auto-compaction-retention={KEPT_HOURS}h --cache-bytes=4MiB --bcrypt-cost=4"
+         --auto-compaction-retention={KEPT_HOURS}h --memory-bytes=256MiB --bcrypt-cost=4"
     );
     let embedding = Embedding { flags: vec![flags.split(' ').map(str::to_owned).collect()], is_in_memory: true };
     let (mut config, _) = embedding.load(None)?;

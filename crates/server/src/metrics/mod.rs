@@ -1,6 +1,7 @@
 //! The metrics of the server, under the names that etcd's dashboards and alerts read.
 
 mod audit;
+mod memory;
 mod prefixes;
 mod process;
 mod snapshots;
@@ -44,6 +45,7 @@ impl Deref for Metrics {
 #[derive(Debug)]
 pub struct Handles {
     registry: Registry,
+    memory: memory::MemoryMetrics,
     /// Replication, storage and leases.
     pub node: stentor_node::Metrics,
     /// Connections and calls.
@@ -84,6 +86,7 @@ impl Metrics {
             transport: Arc::new(stentor_transport::Metrics::new(&mut registry, &methods, measures_streams)),
             watch: WatchMetrics::new(&mut registry),
             clients: Arc::new(ClientMetrics::new(&mut registry)),
+            memory: memory::MemoryMetrics::new(&mut registry),
             relay: RelayMetrics::new(&mut registry),
             audit: AuditMetrics::new(&mut registry),
             prefixes: PrefixMetrics::new(&mut registry),

@@ -34,10 +34,9 @@ impl Collector for ProcessCollector {
         )?;
         let open = open_files();
         let most = number("/proc/self/limits", "Max open files");
-        let memory = |name| Some(number("/proc/self/status", name)? * 1024.0);
         for (name, help, value) in [
-            ("process_resident_memory_bytes", "Resident memory size in bytes", memory("VmRSS:")),
-            ("process_virtual_memory_bytes", "Virtual memory size in bytes", memory("VmSize:")),
+            ("process_resident_memory_bytes", "Resident memory size in bytes", memory_bytes("VmRSS:")),
+            ("process_virtual_memory_bytes", "Virtual memory size in bytes", memory_bytes("VmSize:")),
             ("process_open_fds", "Number of open file descriptors", open),
             ("process_max_fds", "Maximum number of open file descriptors", most),
             ("os_fd_used", "Same as process_open_fds, under etcd's name", open),
@@ -62,6 +61,11 @@ fn stat_field(number: usize) -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     let (_, behind_name) = stat.rsplit_once(')')?;
     behind_name.split_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
+}
+
+/// Returns a size in /proc/self/status.
+pub(super) fn memory_bytes(name: &str) -> Option<f64> {
+    Some(number("/proc/self/status", name)? * 1024.0)
 }
 
 fn cpu_seconds() -> Option<f64> {

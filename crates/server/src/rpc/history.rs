@@ -14,6 +14,7 @@ use stentor_proto::historypb::{self as pb, history_server, moment};
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 use stentor_state::{Caller, View, auth};
+use stentor_transport::MemoryAccount;
 use tonic::{Request, Response, Status};
 
 use super::{Reply, split};
@@ -21,9 +22,6 @@ use crate::pages::Rows;
 
 /// Number of items in a page.
 const ROWS: Rows = Rows { default: 1_000, max: 10_000 };
-
-/// Memory that is reserved for a call, in bytes.
-const RESERVED_BYTES: u64 = 2 * PAGE_BYTES as u64;
 
 /// Request of a method of the service.
 pub(crate) trait HistoryRequest: Send + 'static {
@@ -91,6 +89,7 @@ impl history_server::History for HistoryService {
 impl HistoryService {
     /// Answers a request on a blocking thread, under the same limits as other reads.
     async fn answer<R: HistoryRequest>(&self, request: Request<R>) -> Reply<R::Response> {
+        let account = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default();
         let (caller, request) = split(request);
         let keys = request.keys();
         if keys.as_ref().is_some_and(|keys| keys.start().is_empty()) {
@@ -99,25 +98,20 @@ impl HistoryService {
         // Like a watch, each method shows the changes of its range.
         let access = keys.as_ref().filter(|_| !R::SKIPS_FORBIDDEN).map_or(auth::Request::Any, auth::Request::Watch);
         self.reads.authorize(&caller, &access).await?;
-        // A view that waits for memory would delay compaction.
-        let mut share = self.reads.admission().admit(RESERVED_BYTES).await;
+        // A view that waits for its turn would delay compaction.
+        let _turn = account.turn().await;
         let view = self.history.read().await?;
         view.authorize(&caller, &access)?;
         let local = self.local.clone();
         let history = self.history.clone();
-        let read = move |_: &_| {
+        let read = move || {
             let header = Some(local.header(view.revision()));
             let now_unix_ms = (local.environment.wall_unix_ms)();
             history.with_timeline(&view, |timeline| {
                 request.read(&Call { history: &history, caller: &caller, view: &view, timeline, header, now_unix_ms })
             })
         };
-        let message = self.reads.admission().run(RESERVED_BYTES, read).await?.map_err(status)?;
-        share.shrink_to(message.encoded_len());
-        let mut response = Response::new(message);
-        // `hold_share` releases it when the client has received the page.
-        response.extensions_mut().insert(Arc::new(share));
-        Ok(response)
+        self.reads.admission().run(PAGE_BYTES as u64, read).await?.map(Response::new).map_err(status)
     }
 }
 

@@ -214,7 +214,7 @@ impl Introspection for IntrospectionService {
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
         let mut page =
-            self.reads.admission().run(SMALL_BYTES, move |_| leases::leases(&view, &caller, &request)).await?;
+            self.reads.admission().run(SMALL_BYTES, move || leases::leases(&view, &caller, &request)).await?;
         if let Some(leader) = self.leadership.leader().filter(|_| !page.leases.is_empty()) {
             let ids = page.leases.iter().map(|lease| lease.id).collect();
             // Without an answer, the times remain unknown.
@@ -231,7 +231,7 @@ impl Introspection for IntrospectionService {
         let (caller, request) = split(request);
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
-        let page = self.reads.admission().run(SMALL_BYTES, move |_| leases::queues(&view, &caller, &request)).await?;
+        let page = self.reads.admission().run(SMALL_BYTES, move || leases::queues(&view, &caller, &request)).await?;
         Ok(Response::new(pb::QueuesResponse { header, ..page.map_err(store_status)? }))
     }
 }

@@ -113,7 +113,7 @@ impl Lease for LeaseService {
                 granted_ttl: lease.ttl_seconds,
                 keys: if keys {
                     let view = view.clone();
-                    let list = move |_: &_| {
+                    let list = move || {
                         work::add(view.attachments().count_of(lease_id) as u64 * work::LOOKUP);
                         view.attachments().keys_of(lease_id).cloned().collect()
                     };
@@ -131,7 +131,7 @@ impl Lease for LeaseService {
         let caller = caller(request.extensions());
         let view = self.reads.read(Consistency::Linearizable).await?;
         let header = Some(self.local.header(view.revision()));
-        let list = move |_: &_| {
+        let list = move || {
             work::add(view.leases().len() as u64 * work::LOOKUP);
             view.leases().iter().try_for_each(|(id, _)| view.authorize(&caller, &Access::ShowLease(id.get())))?;
             let mut leases: Vec<_> = view.leases().iter().map(|(id, _)| LeaseStatus { id: id.get() }).collect();

@@ -17,7 +17,7 @@ pub(super) const TXN: &str = "/etcdserverpb.KV/Txn";
 pub(super) struct SlowCall {
     response: Option<ResponseFuture>,
     body: Option<RecvStream>,
-    pub(super) taken: usize,
+    pub(super) taken: Vec<u8>,
     connection: JoinHandle<()>,
 }
 
@@ -47,7 +47,7 @@ impl SlowCall {
         let message = request.encode_to_vec();
         let prefix = [&[0][..], &(message.len() as u32).to_be_bytes()].concat();
         body.send_data(Bytes::from([prefix, message].concat()), true).unwrap();
-        SlowCall { response: Some(response), body: None, taken: 0, connection }
+        SlowCall { response: Some(response), body: None, taken: Vec::new(), connection }
     }
 
     /// Waits until the response begins.
@@ -65,7 +65,7 @@ impl SlowCall {
         let body = self.body.as_mut().unwrap();
         match body.data().await {
             Some(Ok(data)) => {
-                self.taken += data.len();
+                self.taken.extend_from_slice(&data);
                 body.flow_control().release_capacity(data.len()).unwrap();
                 Taken::Data
             }

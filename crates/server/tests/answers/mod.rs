@@ -7,26 +7,27 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use h2::Reason;
+use prost::Message;
+use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RequestOp, SnapshotRequest, TxnRequest};
+use stentor_proto::etcdserverpb::response_op::Response;
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest,
+};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{TIMEOUT, TestMember, get, prefixed, put, quick_or_full, until};
+use crate::harness::{TIMEOUT, TestMember, get, prefixed, put, quick_or_full, refused, until};
 use crate::watch::client::{UNSENT_BYTES, metric};
 use client::{RANGE, RANGE_STREAM, SNAPSHOT, SlowCall, TXN, Taken};
 
 /// Memory budget in these tests.
 const BUDGET: u64 = 4 << 20;
 
-/// Share of the budget available to large reads.
-const FOR_LARGE: u64 = BUDGET / 8 * 7;
-
 /// Time after which a client that reads nothing has been disconnected.
 const STALLED: Duration = Duration::from_secs(32);
 
-/// Starts a member that caches nothing, so that all of an answer counts towards the budget.
 async fn start_member() -> TestMember {
-    TestMember::start(&["--max-answer-bytes", &BUDGET.to_string(), "--cache-bytes=1"]).await
+    TestMember::start(&["--memory-bytes", &(6 * BUDGET).to_string()]).await
 }
 
 /// Starts a member with this number of pairs under "k", each slightly larger than 1 KiB.
@@ -63,7 +64,7 @@ async fn list_slowly(server: &TestMember, path: &str) -> usize {
             Taken::Data => sleep(Duration::from_millis(10)).await,
             end => {
                 assert_eq!(end, ok());
-                return call.taken;
+                return call.taken.len();
             }
         }
     }
@@ -97,116 +98,148 @@ async fn slow_lists_stay_within_the_memory_budget() {
         };
         let (taken, (puts, most)) = tokio::join!(lists, writes);
         assert!(taken.iter().all(|bytes| *bytes > 1000 * 1024), "{path}: {taken:?}");
-        assert!(most <= BUDGET && most > BUDGET / 2, "{path}: {most} bytes in flight");
+        assert!(most <= BUDGET + CLIENTS as u64 * (32 << 10) && most > BUDGET / 2, "{path}: {most} bytes in flight");
         assert!(puts > 100, "{path}: {puts} puts");
         assert_eq!(in_flight(&server), 0);
     }
 }
 
 /// Starts a call with a response that needs a large part of the budget, and reads none of it.
-async fn stalled(server: &TestMember, path: &str, request: &impl prost::Message) -> SlowCall {
+async fn stalled(server: &TestMember, path: &str, request: &impl Message) -> SlowCall {
     let mut call = SlowCall::begin(server, path, request).await;
     timeout(Duration::from_secs(1), call.headers()).await.expect("an answer that begins");
     call
 }
 
-#[tokio::test(start_paused = true)]
-async fn disconnected_clients_release_their_memory() {
-    let server = filled(3000).await;
-    let first = stalled(&server, RANGE, &prefixed("k")).await;
-    // The part of the estimate above the actual size was released.
-    assert!((3000 * 1024..3000 * 1100).contains(&in_flight(&server)), "{}", in_flight(&server));
-    let mut second = SlowCall::begin(&server, RANGE, &prefixed("k")).await;
-    assert!(
-        timeout(Duration::from_millis(500), second.headers()).await.is_err(),
-        "the second answer must wait for the budget"
-    );
-    drop(first);
-    let left = Instant::now();
-    second = SlowCall::begin(&server, RANGE, &prefixed("k")).await;
-    assert_eq!(second.finish().await, ok());
-    assert!(left.elapsed() < Duration::from_secs(1));
-    until(|| in_flight(&server) == 0).await;
+fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let success = requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
+    TxnRequest { success, ..TxnRequest::default() }
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_share_cached_pairs() {
-    const PAIRS: usize = 3000;
-    let server = TestMember::start(&["--max-answer-bytes", &BUDGET.to_string()]).await;
-    fill(&server, "k", PAIRS, 1024).await;
-    assert_eq!(SlowCall::begin(&server, RANGE, &prefixed("k")).await.finish().await, ok());
-    let mut lists = Vec::new();
-    for _ in 0..20 {
-        lists.push(stalled(&server, RANGE, &prefixed("k")).await);
-    }
-    assert!(in_flight(&server) < BUDGET / 10, "{}", in_flight(&server));
-
-    // The next list replaces all pairs in the cache, but the first answers still need the old ones.
-    fill(&server, "k", PAIRS, 1025).await;
-    let newer = stalled(&server, RANGE, &prefixed("k")).await;
-    assert!(in_flight(&server) > PAIRS as u64 * 1024, "{}", in_flight(&server));
-    let mut waiting = SlowCall::begin(&server, RANGE, &prefixed("k")).await;
-    assert!(timeout(Duration::from_millis(500), waiting.headers()).await.is_err(), "evicted pairs count");
-    for mut list in lists {
-        assert_eq!(list.finish().await, ok());
-        assert!(list.taken > PAIRS * 1024);
-    }
-    assert_eq!(SlowCall::begin(&server, RANGE, &prefixed("k")).await.finish().await, ok());
-    drop((newer, waiting));
-    until(|| in_flight(&server) == 0).await;
-}
-
-/// A request of some kilobytes can ask for a pair of a megabyte thousands of times.
-#[tokio::test(start_paused = true)]
-async fn repeated_reads_in_a_transaction_count_towards_the_budget() {
-    let server = start_member().await;
+async fn a_response_counts_with_its_real_size_until_its_client_leaves() {
+    let server = filled(1000).await;
     server.put("large", vec![b'v'; 100_000]).await;
-    let read = || RequestOp { request: Some(Request::RequestRange(get("large"))) };
-    let nested = TxnRequest { success: (0..15).map(|_| read()).collect(), ..TxnRequest::default() };
-    for writes in [false, true] {
-        let mut success = vec![RequestOp { request: Some(Request::RequestTxn(nested.clone())) }; 2];
-        if writes {
-            success.push(RequestOp { request: Some(Request::RequestPut(put("k", "v"))) });
-        }
-        let call = stalled(&server, TXN, &TxnRequest { success, ..TxnRequest::default() }).await;
-        assert!((3_000_000..3_200_000).contains(&in_flight(&server)), "{}", in_flight(&server));
+    let gets = vec![Request::RequestRange(get("large")); 10];
+    let sorted = RangeRequest { sort_order: 2, sort_target: 2, ..prefixed("k") };
+    let write = Request::RequestPut(put("other", ""));
+    for request in
+        [txn([Request::RequestRange(sorted)]), txn(gets.clone()), txn([Request::RequestTxn(txn(gets)), write])]
+    {
+        let call = stalled(&server, TXN, &request).await;
+        assert!((800_000..1_100_000).contains(&in_flight(&server)), "{}", in_flight(&server));
         drop(call);
         until(|| in_flight(&server) == 0).await;
     }
 }
 
-/// The size of everything that is read and sorted counts, even if the response is short.
 #[tokio::test(start_paused = true)]
-async fn transactions_that_read_too_much_are_refused_before_writing() {
-    let server = filled(1000).await;
-    let smallest = RangeRequest { sort_order: 1, sort_target: 4, limit: 1, ..prefixed("k") };
-    let txn = |ranges, write: Option<&str>| {
-        let ranges = vec![RequestOp { request: Some(Request::RequestRange(smallest.clone())) }; ranges];
-        let write = write.map(|key| RequestOp { request: Some(Request::RequestPut(put(key, "v"))) });
-        TxnRequest { success: write.into_iter().chain(ranges).collect(), ..TxnRequest::default() }
-    };
-    let mut kv = server.kv();
-    for write in [None, Some("written")] {
-        let refused = kv.txn(txn(4, write)).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-        assert!(refused.message().contains("--max-answer-bytes"), "{refused:?}");
-        assert_eq!(server.list("written").await.count, 0);
-        let answer = kv.txn(txn(3, write)).await.unwrap().into_inner();
-        assert_eq!(answer.responses.len(), 3 + usize::from(write.is_some()));
+async fn a_small_transaction_is_served_whatever_the_history_of_its_keys() {
+    let server = start_member().await;
+    fill(&server, "k", 2000, 10).await;
+    for _ in 0..64 {
+        server.put("k00000", vec![b'v'; 100_000]).await;
     }
-    assert_eq!(server.list("written").await.count, 1);
+    let response = server.kv().txn(txn([Request::RequestRange(prefixed("k"))])).await.unwrap();
+    assert!((150_000..200_000).contains(&response.get_ref().encoded_len()));
 }
 
-/// The actual size counts, regardless of the estimate.
 #[tokio::test(start_paused = true)]
-async fn answers_to_writes_count_with_their_actual_size() {
+async fn a_write_returns_previous_pairs_that_exceed_the_memory() {
     let server = start_member().await;
-    server.put("large", vec![b'v'; 1_000_000]).await;
-    let read = || RequestOp { request: Some(Request::RequestRange(get("large"))) };
-    let write = RequestOp { request: Some(Request::RequestPut(put("k", "v"))) };
-    let _call =
-        stalled(&server, TXN, &TxnRequest { success: vec![read(), read(), write], ..TxnRequest::default() }).await;
-    assert!((2_000_000..2_200_000).contains(&in_flight(&server)), "{}", in_flight(&server));
+    fill(&server, "k/a", 1000, 10).await;
+    fill(&server, "k/b", 50, 100_000).await;
+    let mut kv = server.kv().max_decoding_message_size(usize::MAX);
+    let expected = kv.range(prefixed("k")).await.unwrap().into_inner().kvs;
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+    let mut response = kv.txn(txn([Request::RequestDeleteRange(delete)])).await.unwrap().into_inner();
+    let Some(Response::ResponseDeleteRange(deleted)) = response.responses.remove(0).response else { panic!() };
+    assert!(deleted.prev_kvs == expected && expected.len() == 1050);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_list_waits_for_slow_readers() {
+    let server = filled(3000).await;
+    let mut slow = Vec::new();
+    for limit in [0, 1900, 900, 400, 200, 0] {
+        slow.push(stalled(&server, RANGE, &RangeRequest { limit, ..prefixed("k") }).await);
+    }
+    slow.push(stalled(&server, TXN, &txn(vec![Request::RequestRange(prefixed("k")); 10])).await);
+    assert!((BUDGET / 2..BUDGET).contains(&in_flight(&server)), "{}", in_flight(&server));
+    let begun = Instant::now();
+    assert_eq!(server.list("k").await.kvs.len(), 3000);
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+    for mut call in slow {
+        assert_eq!(call.finish().await, ok());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_number_of_reads_are_served_without_free_memory() {
+    let server = start_member().await;
+    let mut all = server.member.node.reads.admission().share();
+    all.set(BUDGET as usize);
+    let kv = server.kv();
+    for bytes in [60_000, 140_000] {
+        server.put("large", vec![0; bytes]).await;
+        let read = async |_| kv.clone().range(get("large")).await.unwrap().into_inner().kvs[0].value.len();
+        assert_eq!(join_all((0..1100).map(read)).await, [bytes; 1100]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_in_pieces_neither_delays_compaction_nor_suffers_from_it() {
+    let server = filled(3000).await;
+    let expected = server.list("k").await;
+    let mut call = stalled(&server, RANGE, &prefixed("k")).await;
+    let mut endless = stalled(&server, RANGE, &prefixed("k")).await;
+    fill(&server, "k", 3000, 1).await;
+    let physical = CompactionRequest { revision: server.revision(), physical: true };
+    timeout(TIMEOUT, server.kv().compact(physical)).await.unwrap().unwrap();
+    assert_eq!(call.finish().await, ok());
+    assert!(RangeResponse::decode(&call.taken[5..]).unwrap() == expected);
+
+    // The old index isn't kept for ever.
+    let begun = Instant::now();
+    while endless.take().await == Taken::Data {
+        tokio::time::sleep_until(begun + Duration::from_millis(endless.taken.len() as u64 / 4)).await;
+    }
+    assert!((590..700).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+}
+
+/// Returns a valid transaction with 64 times this many operations.
+fn nested(outer: usize) -> TxnRequest {
+    txn(vec![Request::RequestTxn(txn(vec![Request::RequestRange(get("k")); 63])); outer])
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_requests_are_checked_before_they_are_decoded() {
+    let server = TestMember::start(&["--memory-bytes=96MiB", "--bcrypt-cost=4"]).await;
+    let mut kv = server.kv();
+    assert_eq!(kv.txn(nested(64)).await.unwrap().get_ref().responses.len(), 64);
+    let huge = kv.txn(txn(vec![Request::RequestTxn(nested(32)); 32])).await.unwrap_err();
+    assert!(huge.message().contains("too many parts"), "{huge:?}");
+    // After decoding, the empty key would be noticed first.
+    let invalid = txn([Request::RequestRange(get("")), Request::RequestTxn(nested(100))]);
+    refused(kv.txn(invalid.clone()).await, EtcdError::TooManyOps);
+    crate::auth::set_up(server.channel()).await;
+    refused(kv.txn(invalid).await, EtcdError::UserEmpty);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_metric_shows_caches_fill_and_return_their_memory() {
+    let server = filled(500).await;
+    let part = async |name: &str| -> usize {
+        let prefix = format!("stentor_memory_bytes{{part=\"{name}\"}} ");
+        server.http("/metrics").await.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok()).unwrap()
+    };
+    server.list("k").await;
+    assert_eq!(part("cache").await, 0);
+    server.list("k").await;
+    assert!(part("cache").await > 400_000 && part("events").await > 400_000);
+    server.put("last", "").await;
+    sleep(Duration::from_secs(241)).await;
+    assert!(part("cache").await == 0 && part("events").await < 10_000 && part("index").await > 500 * 32);
 }
 
 /// An unread snapshot prevents compaction from freeing space, so the store would grow until it rejects writes.
@@ -238,32 +271,9 @@ async fn the_last_chunk_of_an_aborted_snapshot_counts_until_it_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_number_of_reads_wait_for_memory_for_any_time() {
+async fn stalled_clients_lose_their_responses() {
     let server = filled(3000).await;
-    let txn = TxnRequest {
-        success: vec![RequestOp { request: Some(Request::RequestRange(prefixed("k"))) }],
-        ..TxnRequest::default()
-    };
-    let holding = server.member.node.reads.admission().admit(BUDGET).await;
-    server.put("large", vec![0; 140_000]).await;
-    let kv = server.kv();
-    let gets = join_all((0..1100).map(async |_| kv.clone().range(get("large")).await.unwrap().into_inner().count));
-    let mut reads = Box::pin(futures::future::join(gets, async { kv.clone().txn(txn).await.unwrap() }));
-    assert!(timeout(Duration::from_secs(100), &mut reads).await.is_err());
-    drop(holding);
-    assert_eq!(reads.await.0, [1; 1100]);
-    let _call = stalled(&server, RANGE, &get("large")).await;
-    assert!((140_000..141_000).contains(&in_flight(&server)), "{}", in_flight(&server));
-}
-
-/// A client that doesn't read its response must not keep others from being served.
-#[tokio::test(start_paused = true)]
-async fn stalled_clients_are_disconnected() {
-    let server = filled(3000).await;
-    let txn = TxnRequest {
-        success: vec![RequestOp { request: Some(Request::RequestRange(prefixed("k"))) }],
-        ..TxnRequest::default()
-    };
+    let txn = txn([Request::RequestRange(prefixed("k"))]);
     for round in 0..3 {
         let mut first = match round {
             0 => stalled(&server, RANGE, &prefixed("k")).await,
@@ -271,15 +281,11 @@ async fn stalled_clients_are_disconnected() {
             // A stream holds no more than one chunk.
             _ => stalled(&server, RANGE_STREAM, &prefixed("k")).await,
         };
-        let stalled_at = Instant::now();
-        let mut second = SlowCall::begin(&server, RANGE, &prefixed("k")).await;
-        assert_eq!(second.finish().await, ok());
-        assert!(stalled_at.elapsed() < Duration::from_secs(4), "{:?}", stalled_at.elapsed());
         sleep(STALLED).await;
         assert_eq!(in_flight(&server), 0, "round {round}");
         // Data in flight still arrives, followed by the reset that gRPC clients map to "resource exhausted".
         assert_eq!(first.finish().await, Taken::Reset(Reason::ENHANCE_YOUR_CALM), "round {round}");
-        assert!(first.taken < 1 << 20, "{}", first.taken);
+        assert!(first.taken.len() < 1 << 20, "{}", first.taken.len());
     }
 }
 
@@ -292,8 +298,8 @@ async fn slow_clients_are_not_disconnected() {
         let mut paused_at = 0;
         let end = loop {
             match call.take().await {
-                Taken::Data if call.taken >= paused_at + 32_000 => {
-                    paused_at = call.taken;
+                Taken::Data if call.taken.len() >= paused_at + 32_000 => {
+                    paused_at = call.taken.len();
                     sleep(Duration::from_secs(9)).await;
                 }
                 Taken::Data => {}
@@ -302,62 +308,4 @@ async fn slow_clients_are_not_disconnected() {
         };
         assert_eq!(end, ok(), "{path}");
     }
-}
-
-/// The estimate doesn't rely on the average size of pairs alone.
-#[tokio::test(start_paused = true)]
-async fn estimates_consider_pairs_above_the_average_size() {
-    let server = start_member().await;
-    fill(&server, "small", 5000, 10).await;
-    fill(&server, "large", 40, 200_000).await;
-    for (request, bytes) in [
-        (get("large00000"), 200_000),
-        (RangeRequest { limit: 1, ..prefixed("large") }, 200_000),
-        (RangeRequest { limit: 10, ..prefixed("large") }, 2_000_000),
-        (RangeRequest { limit: 10, sort_order: 2, sort_target: 2, ..prefixed("large") }, 2_000_000),
-    ] {
-        let call = stalled(&server, RANGE, &request).await;
-        assert!(in_flight(&server) >= bytes, "{request:?}: {} in flight", in_flight(&server));
-        drop(call);
-        until(|| in_flight(&server) == 0).await;
-    }
-    let read = |number| RequestOp { request: Some(Request::RequestRange(get(&format!("large{number:05}")))) };
-    let txn = TxnRequest { success: (0..10).map(read).collect(), ..TxnRequest::default() };
-    let mut call = stalled(&server, TXN, &txn).await;
-    assert!(in_flight(&server) >= 2_000_000, "a transaction: {} in flight", in_flight(&server));
-    assert_eq!(call.finish().await, ok());
-    until(|| in_flight(&server) == 0).await;
-    // An answer above the whole budget is sent alone, and completely.
-    let mut whole = stalled(&server, RANGE, &prefixed("large")).await;
-    assert_eq!(in_flight(&server), FOR_LARGE);
-    assert_eq!(whole.finish().await, ok());
-    assert!(whole.taken > 8_000_000);
-    // A streamed response takes only one chunk at a time.
-    let mut streamed = stalled(&server, RANGE_STREAM, &prefixed("large")).await;
-    assert!(in_flight(&server) < BUDGET / 2, "{}", in_flight(&server));
-    assert_eq!(streamed.finish().await, ok());
-}
-
-/// When the budget is exhausted, only large reads wait.
-#[tokio::test(start_paused = true)]
-async fn only_large_reads_wait_for_the_memory_budget() {
-    let server = filled(5000).await;
-    server.grant(1, 10).await;
-    server.kv().put(stentor_proto::etcdserverpb::PutRequest { lease: 1, ..put("leased", "v") }).await.unwrap();
-    let _holding = stalled(&server, RANGE, &prefixed("k")).await;
-    assert_eq!(in_flight(&server), FOR_LARGE);
-    let begun = Instant::now();
-    let some = RangeRequest { limit: 80, ..prefixed("k") };
-    assert_eq!(server.kv().range(some).await.unwrap().into_inner().kvs.len(), 80);
-    let now = server.put("k00000", "small").await;
-    assert_eq!(server.kv().range(get("k00000")).await.unwrap().into_inner().count, 1);
-    let count = RangeRequest { count_only: true, ..prefixed("k") };
-    assert_eq!(server.kv().range(count).await.unwrap().into_inner().count, 5000);
-    let ready = server.http("/readyz").await;
-    assert!(ready.ends_with("\r\n\r\nok\n"), "{ready}");
-    let physical = CompactionRequest { revision: now, physical: true };
-    timeout(TIMEOUT, server.kv().compact(physical)).await.expect("compaction waits for an answer on its way").unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
-    sleep(Duration::from_secs(11)).await;
-    assert_eq!(server.kv().range(get("leased")).await.unwrap().into_inner().count, 0);
 }

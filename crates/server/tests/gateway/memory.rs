@@ -29,7 +29,7 @@ async fn metric(server: &TestMember, name: &str) -> usize {
 
 /// Starts a member with a budget of about 10 MB, and values that are together larger than a request may be.
 async fn filled() -> TestMember {
-    let server = TestMember::start(&["--max-request-bytes=100000", "--max-buffer-bytes=1"]).await;
+    let server = TestMember::start(&["--max-request-bytes=100000", "--memory-bytes=24MiB"]).await;
     for number in 0..KEYS {
         server.put(&format!("k{number}"), "v".repeat(VALUE_BYTES)).await;
     }
@@ -112,7 +112,7 @@ async fn the_answer_of_a_transaction_keeps_its_share_until_it_is_read() {
 
 #[tokio::test(start_paused = true)]
 async fn unfinished_bodies_do_not_keep_others_from_writing() {
-    let server = TestMember::start(&["--max-buffer-bytes=256MiB"]).await;
+    let server = TestMember::start(&["--memory-bytes=1GiB"]).await;
     let spaces = vec![b' '; 4 << 20];
     let mut pipes = Vec::new();
     for _ in 0..64 {

@@ -27,7 +27,7 @@ impl Observer for Hold {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_beyond_the_queue_wait_for_their_turn() {
     const WRITES: usize = 12_000;
-    let server = Setup::new(&["--election-timeout=50000", "--max-buffer-bytes=256MiB"]).on_threads().start().await;
+    let server = Setup::new(&["--election-timeout=50000", "--memory-bytes=768MiB"]).on_threads().start().await;
     let (open, opened) = blocking::channel();
     let hold = Arc::new(Hold { open: Mutex::new(opened) });
     server.member.node.store().observe(&hold);

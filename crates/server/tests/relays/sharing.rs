@@ -62,7 +62,7 @@ async fn others_are_served(pair: &Pair) {
 #[tokio::test(start_paused = true)]
 async fn unread_answers_stop_only_their_client() {
     // The source has room for all answers, so no call waits there until the first ones count as stalled.
-    let source = TestMember::start(&[CLUSTER, "--max-answer-bytes=8GiB"]).await;
+    let source = TestMember::start(&[CLUSTER]).await;
     let pair = Pair::relay(source, |client| client).await;
     for key in ["big/1", "big/2", "big/3", "big/4", "big/5"] {
         pair.source.put(key, vec![0; 800_000]).await;
@@ -87,7 +87,7 @@ async fn unread_answers_stop_only_their_client() {
 
 /// Starts a relay and a source with 64 MiB of buffers. A snapshot of the source exceeds the flow-control windows.
 async fn with_large_source() -> Pair {
-    let source = TestMember::start(&[CLUSTER, "--bcrypt-cost=4", "--max-buffer-bytes=64MiB"]).await;
+    let source = TestMember::start(&[CLUSTER, "--bcrypt-cost=4", "--memory-bytes=192MiB"]).await;
     for n in 0..16 {
         source.put(&format!("big/{n}"), vec![n; 640_000]).await;
     }

@@ -118,6 +118,10 @@ impl Servers {
         target.sustained = sustained.clone();
         let steal = Steal::start()?;
         let mut figures = row.run(&mut target, size).await?;
+        // Some rows end with a killed server.
+        if let Ok(bytes) = target.resident_with_files() {
+            figures.push("server RSS at the end, with mapped files", Unit::Bytes, bytes);
+        }
         figures.push(STOLEN, Unit::Ratio, steal.share()?);
         Ok(figures)
     }

@@ -19,6 +19,8 @@ pub(crate) struct Recent {
     pub(crate) oldest: Revision,
     /// The newest reported revision.
     pub(crate) newest: Revision,
+    /// The newest revision at the last call of [`Recent::expire`].
+    expiring: Revision,
     bytes: usize,
     max_bytes: usize,
     /// Replaced after a gap instead of cleared, since a read of the old store may still add to it.
@@ -39,6 +41,7 @@ impl Recent {
             commits: VecDeque::new(),
             oldest: newest.next(),
             newest,
+            expiring: newest,
             bytes: 0,
             prev_kvs: Arc::new(prev_kvs),
             max_bytes,
@@ -64,16 +67,28 @@ impl Recent {
             self.bytes += chunk.bytes();
             self.commits.push_back(Arc::new(chunk));
         }
+        self.evict_while(|recent| recent.bytes > recent.max_bytes);
+        follows
+    }
+
+    /// Drops the previous pairs, and the commits from before the last call.
+    pub(crate) fn expire(&mut self) {
+        self.evict_while(|recent| recent.oldest <= recent.expiring);
+        self.commits.shrink_to_fit();
+        self.expiring = self.newest;
+        self.prev_kvs = Arc::new(PrevKvCache::new(self.prev_kvs.max_bytes));
+    }
+
+    fn evict_while(&mut self, condition: fn(&Recent) -> bool) {
         // Keep at least one: a commit that exceeds the limit is needed until it was delivered piece by piece.
         let least = usize::from(self.max_bytes > 0);
-        while self.bytes > self.max_bytes
+        while condition(self)
             && self.commits.len() > least
             && let Some(evicted) = self.commits.pop_front()
         {
             self.bytes -= evicted.bytes();
             self.oldest = evicted.to.next();
         }
-        follows
     }
 
     fn forget_up_to(&mut self, revision: Revision) {

@@ -164,6 +164,12 @@ impl Hub {
         (self.recent.read().bytes() + self.chunks.bytes()) as u64
     }
 
+    /// Frees the cached history, and the commits from before the last call. Call it every few minutes.
+    pub fn expire_caches(&self) {
+        self.recent.write().expire();
+        self.chunks.clear();
+    }
+
     /// Returns the events and bytes sent on all streams, including closed ones.
     pub fn sent(&self) -> Sent {
         Sent { events: self.totals.events.get(), bytes: self.totals.bytes.get() }

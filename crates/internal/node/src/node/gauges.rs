@@ -23,7 +23,6 @@ impl Node {
         metrics.mvcc.db_total_size_in_use_in_bytes.set(used as i64);
         metrics.server.quota_bytes_left.set(i64::try_from(self.local.settings.quota.left(used)).unwrap_or(i64::MAX));
         metrics.server.is_learner.set(self.local.is_learner().into());
-        metrics.server.answer_bytes_in_flight.set(self.reads.admission().in_flight_bytes() as i64);
         metrics.server.disk_unwritable.set(self.writes.obstacle().is_some().into());
         // If the size can't be read, the gauge keeps its value.
         if let Ok(sizes) = self.local.store.sizes() {

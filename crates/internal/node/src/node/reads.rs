@@ -38,8 +38,8 @@ pub struct Reads {
 
 impl Reads {
     pub(crate) fn new(local: Arc<Local>, barrier: Barrier) -> Reads {
-        let Local { store, settings, environment, .. } = &*local;
-        let admission = ReadAdmission::new(environment.workers, settings.max_answer_bytes, store.evicted_bytes());
+        let Local { settings, environment, .. } = &*local;
+        let admission = ReadAdmission::new(environment.workers, settings.memory.read_bytes);
         Reads { local, barrier, admission, in_place: InPlace::new() }
     }
 

@@ -1,7 +1,11 @@
 //! Admits a request: finds memory for it, and limits the time for which its client may keep the server waiting.
+//!
+//! What a client announces decides whether its own call is admitted. Only what has arrived is charged, and until the request
+//! is complete, that counts as a buffer that waits for the client. So neither announcing nor stalling gets others refused.
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,10 +16,9 @@ use http::request::Parts;
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::budget::{BLOCK_BYTES, Charge, Priority, Purpose};
+use crate::budget::{BLOCK_BYTES, Charge, Priority, Purpose, too_many_requests};
 use crate::call::request::Due;
-use crate::call::response::Pace;
-use crate::fair::Reservation;
+use crate::fair::{Permits, Reservation};
 use crate::state::ConnectionState;
 
 /// Memory that is charged for the state of a call, apart from its headers and messages.
@@ -43,8 +46,29 @@ pub(crate) struct Intake<'a> {
     head_bytes: usize,
     /// Size of the body for which there is room.
     body_bytes: usize,
+    /// The part of the budget that has admitted the call, and the bytes that it expects there.
+    purpose: Purpose,
+    announced: Announced<'a>,
     upload: Option<Box<Reservation>>,
+    decoding: Option<Box<(Option<Permits>, Charge)>>,
     due: Due,
+}
+
+/// A call's part of [`MemoryAccount::announced`](crate::MemoryAccount::announced).
+struct Announced<'a>(&'a AtomicUsize, usize);
+
+impl Announced<'_> {
+    /// Changes the number of bytes, and returns that of the whole connection.
+    fn set(&mut self, bytes: usize) -> usize {
+        let more = bytes.wrapping_sub(std::mem::replace(&mut self.1, bytes));
+        self.0.fetch_add(more, Relaxed).wrapping_add(more)
+    }
+}
+
+impl Drop for Announced<'_> {
+    fn drop(&mut self) {
+        self.set(0);
+    }
 }
 
 impl<'a> Intake<'a> {
@@ -57,57 +81,109 @@ impl<'a> Intake<'a> {
     ) -> Self {
         let headers: usize = headers.iter().map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len()).sum();
         let head_bytes = CALL_BYTES + uri.path_and_query().map_or(0, |path| path.as_str().len()) + headers;
-        let charge = connection.account.charge(Purpose::Call);
-        Intake { connection, priority, window, charge, head_bytes, body_bytes: 0, upload: None, due: Due::default() }
+        Intake {
+            connection,
+            priority,
+            window,
+            charge: connection.account.for_request(),
+            head_bytes,
+            body_bytes: 0,
+            purpose: Purpose::Call,
+            announced: Announced(connection.account.announced(), 0),
+            upload: None,
+            decoding: None,
+            due: Due::default(),
+        }
     }
 
-    /// Charges the head and `body_bytes`.
+    /// Admits the head and `body_bytes`, which needn't have arrived.
     ///
     /// # Errors
     /// Refuses the call if the memory for waiting calls has run out.
     pub(crate) fn admit(&mut self, body_bytes: usize) -> Result<(), Status> {
-        let bytes = self.head_bytes + body_bytes;
-        match self.charge.try_set(Purpose::Call, bytes) {
-            Err(_) if self.priority == Priority::Urgent && bytes <= SMALL_BYTES => {
-                self.charge.try_set(Purpose::Reserve, bytes)
-            }
-            result => result,
-        }
+        self.admit_as(Purpose::Call, body_bytes)
     }
 
-    /// Waits until there is room for a body of `bytes`, of which `present` are in memory.
+    fn admit_as(&mut self, purpose: Purpose, body_bytes: usize) -> Result<(), Status> {
+        let ConnectionState { account, unread, .. } = self.connection;
+        let bytes = self.head_bytes + body_bytes;
+        // What waiting uploads have sent is charged already.
+        let expected = self.announced.set(bytes).saturating_sub(unread.payload_bytes()).max(bytes);
+        self.purpose = if account.has_room(purpose, expected) {
+            Purpose::Call
+        } else if self.priority == Priority::Urgent && bytes <= SMALL_BYTES && account.has_room(Purpose::Reserve, bytes)
+        {
+            Purpose::Reserve
+        } else {
+            return Err(too_many_requests());
+        };
+        Ok(())
+    }
+
+    /// Waits until the rest of a body of `bytes` may be read, of which `present` are in memory.
     ///
     /// # Errors
     /// Returns the error of [`Intake::admit`].
     pub(crate) async fn make_room(&mut self, bytes: usize, present: usize) -> Result<(), Status> {
-        let Some(window) = self.window.filter(|_| bytes > self.body_bytes) else { return Ok(()) };
+        let Some(window) = self.window else { return Ok(()) };
+        if self.upload.is_none() {
+            self.charge.set(self.head_bytes + present);
+        }
+        // An upload reserves nothing until its client has shown that it sends.
+        if bytes <= self.body_bytes || bytes > BLOCK_BYTES && present < SMALL_BYTES {
+            return Ok(());
+        }
         self.body_bytes = bytes;
-        if bytes <= BLOCK_BYTES { self.admit(bytes) } else { self.reserve(bytes, present + window).await }
+        if bytes <= BLOCK_BYTES { self.admit(bytes) } else { self.reserve(bytes, present, window).await }
     }
 
     /// Boxed, so that it doesn't enlarge the future of every call.
-    fn reserve(&mut self, bytes: usize, parked_bytes: usize) -> BoxFuture<'_, Result<(), Status>> {
+    fn reserve(&mut self, bytes: usize, present: usize, window: usize) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async move {
             // A message has grown by decompression. Calls that hold memory while they wait for more could deadlock.
             if self.upload.take().is_some() {
+                self.charge.set_for(Purpose::Request, self.head_bytes + present);
                 self.due = Due::default();
             }
             let pool = self.connection.account.uploads();
             let upload = match pool.reserve(bytes).now_or_never() {
                 Some(upload) => upload,
                 // Waiting would save no memory.
-                None if bytes <= parked_bytes => return self.admit(bytes),
+                None if bytes <= present + window => return self.admit(bytes),
                 None => {
-                    self.admit(parked_bytes)?;
+                    self.admit_as(Purpose::Parked, present + window)?;
+                    self.announced.set(window);
+                    self.charge.set_waiting(Purpose::Parked, self.head_bytes + present);
                     let _parked = self.connection.unread.park();
                     pool.reserve(bytes).await
                 }
             };
+            self.announced.set(0);
             self.charge.set_for(Purpose::Upload, self.head_bytes + bytes);
-            self.due = Due::at(upload.forfeited(bytes, Duration::ZERO));
+            self.due = Due::at(upload.forfeited());
             self.upload = Some(Box::new(upload));
             Ok(())
         })
+    }
+
+    /// Records that the request has arrived, and now waits for the server.
+    pub(crate) fn complete(&mut self) {
+        self.announced.set(0);
+        if self.upload.is_none() {
+            self.charge.set_waiting(self.purpose, self.head_bytes + self.body_bytes);
+        }
+    }
+
+    /// Waits until the request may grow by `bytes`.
+    ///
+    /// # Errors
+    /// Fails if there will never be that much room.
+    pub(crate) async fn make_room_for_decoding(&mut self, bytes: usize) -> Result<(), Status> {
+        if bytes > CALL_BYTES {
+            let account = &self.connection.account;
+            self.decoding = Some(Box::new(self.serve(Box::pin(account.decoding(bytes)).as_mut()).await?));
+        }
+        Ok(())
     }
 
     /// Waits for the next data of the body, which `poll` returns.
@@ -119,7 +195,10 @@ impl<'a> Intake<'a> {
         mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>>,
     ) -> Result<Option<Bytes>, Status> {
         let data = poll_fn(|cx| match poll(cx) {
-            Poll::Pending => self.due.poll(cx),
+            Poll::Pending => {
+                self.charge.set(self.charge.bytes().max(self.head_bytes));
+                self.due.poll(cx)
+            }
             ready => ready,
         });
         let Some(data) = data.await? else {
@@ -138,24 +217,31 @@ impl<'a> Intake<'a> {
     /// Keeps only the head charged, for a request that is answered although its body has failed.
     pub(crate) fn discard_body(&mut self) {
         self.upload = None;
+        self.announced.set(0);
         self.charge.set_for(Purpose::Request, self.head_bytes);
     }
 
-    /// Waits for the answer to the request.
-    pub(crate) async fn serve<F: Future>(&mut self, mut answer: Pin<&mut F>) -> F::Output {
-        if let Some(_upload) = self.upload.take() {
-            match Box::pin(timeout(ANSWER_TIME, &mut answer)).await {
-                Ok(answer) => return answer,
-                Err(_) => self.charge.set_for(Purpose::Request, self.charge.bytes()),
+    /// Waits for a step of serving the request. If that takes long, gives up the reservations.
+    pub(crate) async fn serve<F: Future>(&mut self, mut step: Pin<&mut F>) -> F::Output {
+        if self.upload.is_some() || self.decoding.is_some() {
+            match Box::pin(timeout(ANSWER_TIME, &mut step)).await {
+                Ok(result) => return result,
+                Err(_) => self.keep_as_buffer(),
             }
         }
-        answer.await
+        step.await
     }
 
-    /// Returns the charge for what a stream of responses may keep of the request.
-    pub(crate) fn into_kept(mut self, pace: Pace) -> Option<Charge> {
-        (pace != Pace::Whole && self.charge.bytes() > SMALL_BYTES).then(|| {
-            self.charge.set_for(Purpose::Request, self.charge.bytes());
+    fn keep_as_buffer(&mut self) {
+        self.upload = None;
+        let decoded_bytes = self.decoding.take().map_or(0, |decoding| decoding.1.bytes());
+        self.charge.set_for(Purpose::Request, self.charge.bytes() + decoded_bytes);
+    }
+
+    /// Returns the charge for what the response may keep of the request.
+    pub(crate) fn into_kept(mut self) -> Option<Charge> {
+        (self.charge.bytes() > SMALL_BYTES || self.decoding.is_some()).then(|| {
+            self.keep_as_buffer();
             self.charge
         })
     }

@@ -21,6 +21,8 @@ pub struct CallInfo<'a> {
     /// Information about the connection: [`ClientId`](crate::ClientId) and
     /// [`CertificateName`](crate::CertificateName).
     pub extensions: &'a Extensions,
+    /// The encoded request. It is empty if the client sends a stream.
+    pub message: &'a [u8],
 }
 
 /// Future that ends a response stream: when it completes and the service has nothing more to send, the stream ends with
@@ -34,6 +36,8 @@ pub struct Admitted {
     pub extensions: Extensions,
     /// Ends the response stream.
     pub interruption: Option<Interruption>,
+    /// Memory in bytes that the request takes once it is decoded, in addition to its message. The call waits for it.
+    pub decoded_bytes: usize,
 }
 
 /// A call that is not passed to its service, at least for now.

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use http_body::{Body, Frame};
 use tonic::Status;
 
-use crate::budget::{BLOCK_BYTES, Purpose};
+use crate::budget::BLOCK_BYTES;
 use crate::call::intake::Intake;
 use crate::call::messages::{Complete, Messages};
 use crate::metrics::Traffic;
@@ -75,6 +75,7 @@ where
         whole.reserve_exact(capacity.saturating_sub(whole.len()));
         whole.extend_from_slice(&data);
     }
+    intake.complete();
     Ok(whole.into())
 }
 
@@ -142,7 +143,8 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Complete>, Status>> {
         loop {
             let complete = self.next_messages()?;
-            self.charge.try_set(Purpose::Request, self.messages.memory_bytes())?;
+            self.charge.set(self.messages.memory_bytes());
+            self.charge.check_open()?;
             if complete.is_some() {
                 return Poll::Ready(Ok(complete));
             }

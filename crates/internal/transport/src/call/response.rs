@@ -85,7 +85,7 @@ impl Idle {
 /// Determines whether a response waits while memory is short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// A complete response. It waits only between the slices of a large message, whose rest has a reservation.
+    /// A complete response. It waits only between the slices of a large message, whose service limits the rest.
     Whole,
     /// A response that is produced as the client reads it. It waits while the connection holds too much memory.
     Stream,

@@ -15,6 +15,7 @@ use http::{Extensions, HeaderValue, Request, Response, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::rt::Executor as _;
+use stentor_proto::grpc::framing::PREFIX_BYTES;
 use tokio::time::{Instant, sleep};
 use tonic::service::Routes;
 use tower::Service;
@@ -31,7 +32,7 @@ use crate::connection::requests::Begun;
 use crate::metrics::Call;
 use crate::server::ServerState;
 use crate::state::{ConnectionState, OpenStream};
-use crate::{BrowserRules, CallInfo, ClientId, Interceptor, JSON_FACTOR, MethodKind};
+use crate::{Admitted, BrowserRules, CallInfo, ClientId, Interceptor, JSON_FACTOR, MethodKind};
 
 const GRPC: &str = "application/grpc";
 
@@ -154,7 +155,7 @@ async fn answer_http(client: Arc<Client>, request: Request<Incoming>, open: Open
     let serve = |request| client.app.http.clone().call(request);
     let response = intake.serve(pin!(client.app.browsers.answer(request, client.is_encrypted, serve))).await?;
     let pace = if response.body().size_hint().exact().is_some() { Pace::Whole } else { Pace::Stream };
-    let kept = intake.into_kept(pace);
+    let kept = intake.into_kept();
     Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, kept, open)))
 }
 
@@ -187,9 +188,7 @@ where
     let account = open.account();
     let (mut parts, body) = request.into_parts();
     client.describe(&mut parts.extensions);
-    if kind == Some(MethodKind::ServerStream) {
-        parts.extensions.insert(account.clone());
-    }
+    parts.extensions.insert(account.clone());
     let messages = Messages::new(settings.max_message_bytes, &mut parts.headers);
     let window = settings.stream_window_bytes as usize;
     let is_remote = matches!(entrance, Entrance::Connection(_));
@@ -199,9 +198,11 @@ where
             intake.admit(0)?;
             let charge = account.for_request();
             // Requests are read before anything else may wait, since bytes that stay in the HTTP/2 library can't be counted.
+            let mut single = Bytes::new();
             let body = match entrance {
                 _ if kind.is_some_and(|kind| !kind.client_streams()) => {
-                    Body::from(RequestBody::new(body, received, messages, charge).single(&mut intake).await?)
+                    single = RequestBody::new(body, received, messages, charge).single(&mut intake).await?;
+                    Body::from(single.clone())
                 }
                 Entrance::Connection(begun) => {
                     let (body, reading) = read_ahead(Body::new(body), client.connection.clone(), window);
@@ -210,23 +211,26 @@ where
                 }
                 Entrance::Local => Body::new(RequestBody::new(body, received, messages, charge)),
             };
-            let answer = pin!(async {
-                // Waits before the service runs: afterwards, the response would already be in memory.
-                if pace == Pace::Whole && priority == Priority::Normal && account.must_wait() {
-                    account.room().await;
-                }
-                let mut interruption = None;
-                if let Some(interceptor) = &client.app.interceptor {
+            intake.complete();
+            let admitted = {
+                let admission = pin!(async {
+                    // Waits before the service runs: afterwards, the response would already be in memory.
+                    if pace == Pace::Whole && priority == Priority::Normal && account.must_wait() {
+                        account.room().await;
+                    }
+                    let Some(interceptor) = &client.app.interceptor else { return Ok(Admitted::default()) };
                     let Parts { uri, headers, extensions, .. } = &parts;
-                    let admitted =
-                        interceptor.intercept(CallInfo { path: uri.path(), kind, headers, extensions }).await?;
-                    interruption = admitted.interruption;
-                    parts.extensions.extend(admitted.extensions);
-                }
-                let Ok(response) = client.app.grpc.clone().call(Request::from_parts(parts, body)).await;
-                Ok::<_, tonic::Status>((response, interruption))
-            });
-            intake.serve(answer).await
+                    let message = single.get(PREFIX_BYTES..).unwrap_or_default();
+                    interceptor.intercept(CallInfo { path: uri.path(), kind, headers, extensions, message }).await
+                });
+                intake.serve(admission).await?
+            };
+            drop(single);
+            parts.extensions.extend(admitted.extensions);
+            intake.make_room_for_decoding(admitted.decoded_bytes).await?;
+            let answer = pin!(client.app.grpc.clone().call(Request::from_parts(parts, body)));
+            let Ok(response) = intake.serve(answer).await;
+            Ok::<_, tonic::Status>((response, admitted.interruption))
         });
         // The deadline is only borrowed, since it also applies to the body of the response.
         tokio::select! {
@@ -245,7 +249,7 @@ where
     let stop = kind.is_some_and(MethodKind::server_streams).then(|| Box::pin(stop.clone().cancelled_owned()));
     let ends = EndConditions { deadline, stop, interruption, ..EndConditions::default() };
     let idle = response.extensions_mut().remove();
-    let kept = intake.into_kept(pace);
+    let kept = intake.into_kept();
     Ok(response.map(|body| ResponseBody::new(body, call, ends, pace, kept, open).with_idle(idle)))
 }
 

@@ -12,6 +12,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 
+use crate::budget::Purpose;
 use crate::call::service::Client;
 use crate::connection::busy::BusyHandle;
 use crate::connection::requests::{Begun, Requests};
@@ -81,6 +82,7 @@ pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: 
     let mut stopping = false;
     let mut handshake = Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIME)));
     let mut unread = state.account.for_request();
+    let mut uploaded = state.account.for_request();
     loop {
         let mut metered = poll_fn(|cx| {
             // The calls were polled before the connection, so frames that are still counted were discarded, unless a
@@ -89,6 +91,11 @@ pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: 
             state.polls.fetch_add(1, Relaxed);
             let polled = connection.as_mut().poll(cx);
             unread.set(state.unread.bytes());
+            // Waiting uploads can't have sent more than they have announced.
+            uploaded.set_waiting(
+                Purpose::Parked,
+                state.unread.payload_bytes().min(state.account.announced().load(Relaxed)),
+            );
             polled
         });
         tokio::select! {

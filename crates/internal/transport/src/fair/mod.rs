@@ -1,7 +1,7 @@
 //! Shares resources between addresses, and then between the connections of each address; see docs/design/security.md.
 //!
-//! A [`Ledger`] says who holds how much. A [`FairSemaphore`] adds a queue to it. A [`MemoryPool`] consists of two of
-//! these, and takes memory back from clients that make no progress.
+//! A [`Ledger`] says who holds how much. A [`FairSemaphore`] adds a queue to it. A [`MemoryPool`] uses one for uploads,
+//! and takes memory back from clients that make no progress.
 
 mod ledger;
 mod pool;
@@ -9,5 +9,6 @@ mod queue;
 mod semaphore;
 
 pub use ledger::Ledger;
-pub use pool::{MemoryPool, Reservation, STALL_TIME};
+pub use pool::STALL_TIME;
+pub(crate) use pool::{MemoryPool, Reservation};
 pub use semaphore::{FairSemaphore, Permits};

@@ -13,7 +13,7 @@ use super::queue::{Queue, Ticket};
 use crate::client::WorkAccount;
 
 /// A client that holds more than one in this many permits has far more than its share.
-const GREEDY_SHARE: usize = 16;
+const GREEDY_SHARE: usize = 8;
 
 /// Semaphore with a queue that is fair between addresses, and then between the connections of each address. Calls are
 /// made for the client of the current task ([`WorkAccount`]). The queue has no maximum length and no time limit.
@@ -27,7 +27,7 @@ pub struct FairSemaphore(Arc<Mutex<Allocation>>);
 struct Allocation {
     permits: usize,
     per_address: usize,
-    taken: Box<dyn Fn() -> usize + Send>,
+    overdraft: usize,
     held: Ledger,
     queue: Queue,
     /// The calls in the queue, by their number.
@@ -55,17 +55,17 @@ pub(super) struct Standing {
 impl FairSemaphore {
     /// Creates a semaphore with this number of permits.
     pub fn new(permits: usize) -> FairSemaphore {
-        FairSemaphore::with_limits(permits, usize::MAX, Box::new(|| 0))
+        FairSemaphore::with_limits(permits, usize::MAX, 0)
     }
 
-    /// Like [`FairSemaphore::new`], but an address that holds `per_address` permits gets no more. `taken` returns the
-    /// number of permits that are in use although no call holds them. They are ignored while no call holds any.
-    pub(super) fn with_limits(permits: usize, per_address: usize, taken: Box<dyn Fn() -> usize + Send>) -> Self {
+    /// Like [`FairSemaphore::new`], but an address that holds `per_address` permits gets no more. While any permit is
+    /// free, a call may take `overdraft` more than there are.
+    pub(super) fn with_limits(permits: usize, per_address: usize, overdraft: usize) -> Self {
         let (held, queue, waiting, last_number) = Default::default();
         FairSemaphore(Arc::new(Mutex::new(Allocation {
             permits,
             per_address,
-            taken,
+            overdraft,
             held,
             queue,
             waiting,
@@ -118,8 +118,8 @@ impl Allocation {
     fn next(&self) -> Option<Ticket> {
         let next =
             self.queue.by_address().find(|next| self.held.of_address(next.client.address()) < self.per_address)?;
-        let free = (self.permits - self.held.total()).saturating_sub((self.taken)());
-        (self.held.total() == 0 || next.permits <= free).then_some(next)
+        let free = self.permits.saturating_sub(self.held.total());
+        (free > 0 && next.permits <= free + self.overdraft).then_some(next)
     }
 
     fn admit(&mut self) {
@@ -143,34 +143,20 @@ impl Permits {
         }
     }
 
-    /// Releases permits until only this number is held.
-    pub(super) fn shrink_to(&mut self, permits: usize) {
-        let spare = self.ticket.permits.saturating_sub(permits);
-        self.ticket.permits -= spare;
-        let mut state = self.semaphore.0.lock();
-        if state.dequeue(self.ticket, 0).is_none() {
-            state.held.update(self.ticket.client, |held, _| held - spare);
-        }
-        state.admit();
-    }
-
-    /// Returns a function that tells the current standing of the client, and doesn't keep the permits. The client
-    /// counts as holding `at_least` permits, since it may be the cause of taken ones.
-    pub(super) fn inspector(&self, at_least: usize) -> impl Fn() -> Standing + use<> {
+    /// Returns a function that tells the current standing of the client, and doesn't keep the permits.
+    pub(super) fn inspector(&self) -> impl Fn() -> Standing + use<> {
         let semaphore = self.semaphore.clone();
         let client = self.ticket.client;
         move || {
-            let mut state = semaphore.0.lock();
-            // Nothing reports when fewer permits are taken.
-            state.admit();
+            let state = semaphore.0.lock();
             let Allocation { permits, held, queue, waiting, .. } = &*state;
-            let own = held.of_connection(client).max(at_least);
+            let own = held.of_connection(client);
             let share = *permits / GREEDY_SHARE;
             let has_stranger = queue.by_address().any(|next| next.client.address() != client.address());
             Standing {
                 held: own,
                 is_awaited: !waiting.is_empty(),
-                is_greedy: held.of_address(client.address()).max(own) > share && has_stranger
+                is_greedy: held.of_address(client.address()) > share && has_stranger
                     || own > share && queue.has_neighbour_of(client),
             }
         }
@@ -179,14 +165,16 @@ impl Permits {
 
 impl Drop for Permits {
     fn drop(&mut self) {
-        self.shrink_to(0);
+        let mut state = self.semaphore.0.lock();
+        if state.dequeue(self.ticket, 0).is_none() {
+            state.held.update(self.ticket.client, |held, _| held - self.ticket.permits);
+        }
+        state.admit();
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
     use futures::FutureExt;
     use futures::future::join_all;
 
@@ -280,25 +268,6 @@ mod tests {
         }
         // More than ten pass, since each comes from a new connection, which has a share of its own.
         assert!((10..=150).contains(&passed), "{passed}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn permits_taken_by_no_call_are_not_available() {
-        let taken = Arc::new(AtomicUsize::new(3));
-        let current = taken.clone();
-        let semaphore = FairSemaphore::with_limits(4, 4, Box::new(move || current.load(Ordering::Relaxed)));
-        let first = semaphore.acquire(2, 2).await;
-        let mut second = Box::pin(semaphore.acquire(1, 1));
-        assert!(second.as_mut().now_or_never().is_none());
-        // No call holds permits any more, so the taken ones are ignored.
-        drop(first);
-        let second = second.as_mut().now_or_never().unwrap();
-        let mut third = Box::pin(semaphore.acquire(1, 1));
-        assert!(third.as_mut().now_or_never().is_none());
-        taken.store(2, Ordering::Relaxed);
-        assert!(!second.inspector(0)().is_awaited);
-        assert!(third.now_or_never().is_some());
-        drop(second);
     }
 
     #[tokio::test(start_paused = true)]

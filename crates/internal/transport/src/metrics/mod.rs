@@ -34,22 +34,31 @@ pub struct Metrics {
 }
 
 impl Metrics {
+    /// Returns the memory in bytes of requests and unread responses.
+    pub fn buffer_bytes(&self) -> u64 {
+        (self.budget.request_bytes.get() + self.budget.response_bytes.get()) as u64
+    }
+
+    /// Returns the number of open connections.
+    pub fn connections(&self) -> u64 {
+        self.open_connections.get() as u64
+    }
+
     /// Registers the metrics. Only calls of `methods` are counted, so that clients can't create time series. The
     /// duration of unary calls is measured unless they are slow by design, that of streams only if `measures_streams`.
     pub fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Metrics {
         let budget = BudgetMetrics {
             response_bytes: registry.add(
                 "stentor_unsent_answer_bytes",
-                "Bytes of memory used by responses and events until the clients read them, limited by \
-                 --max-buffer-bytes",
+                "Bytes of memory used by responses and events until the clients read them",
             ),
             request_bytes: registry.add(
                 "stentor_unfinished_request_bytes",
-                "Bytes of memory used by requests until they are answered, limited by --max-buffer-bytes",
+                "Bytes of memory used by requests until they are answered",
             ),
             closed: registry.add(
                 "stentor_connections_closed_for_memory",
-                "Number of connections that were closed to stay within --max-buffer-bytes",
+                "Number of connections that were closed because their unfinished requests or unread responses took too much memory",
             ),
         };
         Metrics {

@@ -73,7 +73,7 @@ async fn uploads_wait_for_memory_while_small_calls_pass() {
         let mut clients = join_all((0..connections).map(|_| harness.h2())).await;
         let uploads = join_all((0..100).map(|n| call(&mut clients[n % connections].0, PUT, large.clone())));
         settle().await;
-        assert!((BUDGET / 2.0..BUDGET).contains(&harness.held()), "{}", harness.held());
+        assert!((BUDGET / 4.0..BUDGET).contains(&harness.held()), "{}", harness.held());
         let begun = Instant::now();
         assert_eq!(call(&mut clients[connections - 1].0, WATCH, message(9)).await, "0");
         assert_eq!(begun.elapsed(), Duration::ZERO);
@@ -86,12 +86,66 @@ async fn uploads_wait_for_memory_while_small_calls_pass() {
 async fn urgent_calls_pass_when_waiting_ones_have_used_up_their_memory() {
     let harness = Harness::new(slow(Duration::from_secs(1000)));
     let (mut send, _) = harness.h2().await;
-    let waiting = join_all((0..3000).map(|_| call(&mut send, PUT, message(9))));
+    let waiting = join_all((0..4000).map(|_| call(&mut send, PUT, message(9))));
     settle().await;
     assert_eq!(call(&mut send, PUT, message(9)).await, "8");
     assert_eq!(call(&mut send, UNLOCK, message(9)).await, "0");
     assert_eq!(call(&mut harness.h2().await.0, WATCH, message(9)).await, "0");
     assert_eq!(waiting.await[..2500], ["0"; 2500]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_that_announce_or_stall_get_nobody_else_refused() {
+    for (announced, sent) in [(60_000, 5), (60_000, 50_000), (MIB, 5), (MIB, 10_000), (MIB, 20_000)] {
+        let harness = Harness::new(slow(Duration::from_secs(1)));
+        let begun = Bytes::from(framed(0, &vec![0; announced])).slice(..sent);
+        let mut calls = Vec::new();
+        for _ in 0..50 {
+            let (mut send, _) = harness.h2().await;
+            for _ in 0..100 {
+                let (response, mut body) = send.send_request(grpc(PUT), false).unwrap();
+                body.send_data(begun.clone(), false).unwrap();
+                calls.push((response, body));
+            }
+            settle().await;
+        }
+        assert!((BUDGET / 2.0..BUDGET * 1.1).contains(&harness.held()), "{}", harness.held());
+        let (mut send, _) = harness.h2().await;
+        assert_eq!(join_all((0..300).map(|_| call(&mut send, PUT, message(9)))).await, ["0"; 300]);
+        // Uploads that have begun in earnest fill the queue of uploads.
+        if sent != 20_000 {
+            harness.serves_another_client().await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_admitted_upload_finishes_although_other_calls_have_filled_the_memory() {
+    let harness = Harness::new(slow(Duration::from_secs(5)));
+    let (mut send, _) = harness.h2().await;
+    let mut rest = Bytes::from(framed(0, &vec![0; 60_000]));
+    let (response, mut body) = send.send_request(grpc(PUT), false).unwrap();
+    body.send_data(rest.split_to(5), false).unwrap();
+    settle().await;
+    let others = join_all((0..4000).map(|_| call(&mut send, PUT, message(9))));
+    settle().await;
+    body.send_data(rest, true).unwrap();
+    assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
+    assert_eq!(others.await[3999], "8");
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_wait_for_the_memory_by_which_they_grow() {
+    let grow = |call: CallInfo<'_>| Ok(Admitted { decoded_bytes: call.message.len() << 16, ..Admitted::default() });
+    let harness = Harness::new(slow(Duration::from_secs(1)).with_interceptor(Interceptor::new(grow)));
+    let (mut send, _) = harness.h2().await;
+    let large = join_all((0..100).map(|_| call(&mut send, PUT, message(160))));
+    settle().await;
+    assert!((10 * MIB..11 * MIB).contains(&(harness.held() as usize)), "{}", harness.held());
+    let begun = Instant::now();
+    assert_eq!(call(&mut send, PUT, message(2)).await, "0");
+    assert_eq!(begun.elapsed().as_secs(), 1);
+    assert_eq!(large.await, ["0"; 100]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,9 +159,9 @@ async fn uploads_that_are_never_answered_do_not_block_others() {
     let _calls: Vec<_> = (0..20).map(|_| call(&mut send, PUT, framed(0, &vec![0; MIB]).into())).collect();
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_secs(9)).await;
-        assert_eq!(arrivals.recv_many(&mut Vec::new(), 20).await, 10);
+        assert_eq!(arrivals.recv_many(&mut Vec::new(), 20).await, 6);
     }
-    assert!(harness.held() > (20 * MIB) as f64);
+    assert!(harness.held() > (12 * MIB) as f64);
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,7 +216,8 @@ async fn tiny_frames_of_a_waiting_upload_are_charged() {
     settle().await;
     let before = harness.held();
     let (_response, mut body) = send.send_request(grpc(PUT), false).unwrap();
-    (0..10_000).for_each(|n| body.send_data(large.slice(n..=n), false).unwrap());
+    body.send_data(large.slice(..20_000), false).unwrap();
+    (20_000..30_000).for_each(|n| body.send_data(large.slice(n..=n), false).unwrap());
     settle().await;
     assert!(harness.held() - before > 4e6, "{}", harness.held() - before);
 }
@@ -193,6 +248,8 @@ async fn requests_that_a_service_does_not_take_are_charged() {
         settle().await;
     }
     assert!(harness.closed() > 0.0 && harness.held() < BUDGET * 1.1, "{}", harness.held());
+    // Only time tells a stalled client from a new one.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     harness.serves_another_client().await;
 }
 

@@ -124,7 +124,7 @@ impl ServerIo {
                 backlog.set(backlog.bytes() + HEADERS_BYTES);
             }
             if frame.kind == frames::DATA && frame.length > 0 {
-                self.state.unread.arrived();
+                self.state.unread.arrived(frame.length);
             }
             if frame.kind == frames::PING
                 && frame.flags & frames::FLAG_ACK == 0

@@ -16,6 +16,7 @@ const FREE_FRAMES: usize = 128;
 #[derive(Debug, Default)]
 pub(crate) struct UnreadFrames {
     count: AtomicUsize,
+    payload_bytes: AtomicUsize,
     parked: Parked,
 }
 
@@ -24,7 +25,8 @@ pub(crate) struct UnreadFrames {
 pub(crate) struct Parked(Arc<()>);
 
 impl UnreadFrames {
-    pub(crate) fn arrived(&self) {
+    pub(crate) fn arrived(&self, payload_bytes: usize) {
+        self.payload_bytes.fetch_add(payload_bytes, Relaxed);
         self.count.fetch_add(1, Relaxed);
     }
 
@@ -32,6 +34,7 @@ impl UnreadFrames {
     pub(crate) fn taken(&self, payload: &[u8]) {
         // All calls of a connection run in its task.
         self.count.store(self.count.load(Relaxed).saturating_sub(payload.len().min(1)), Relaxed);
+        self.payload_bytes.store(self.payload_bytes().saturating_sub(payload.len()), Relaxed);
     }
 
     pub(crate) fn park(&self) -> Parked {
@@ -42,10 +45,16 @@ impl UnreadFrames {
     pub(crate) fn settle(&self) {
         if Arc::strong_count(&self.parked.0) == 1 {
             self.count.store(0, Relaxed);
+            self.payload_bytes.store(0, Relaxed);
         }
     }
 
-    /// Returns the memory to charge.
+    /// Returns the size of the payloads. It includes discarded frames until they are [forgotten](UnreadFrames::settle).
+    pub(crate) fn payload_bytes(&self) -> usize {
+        self.payload_bytes.load(Relaxed)
+    }
+
+    /// Returns the memory of the frames, apart from their payloads.
     pub(crate) fn bytes(&self) -> usize {
         self.count.load(Relaxed).saturating_sub(FREE_FRAMES) * FRAME_BYTES
     }

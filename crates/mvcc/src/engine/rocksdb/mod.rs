@@ -19,7 +19,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use ::rocksdb::properties::{BACKGROUND_ERRORS, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_LIVE_DATA_SIZE, SIZE_ALL_MEM_TABLES};
+use ::rocksdb::properties::{
+    BACKGROUND_ERRORS, BLOCK_CACHE_USAGE, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_LIVE_DATA_SIZE, ESTIMATE_TABLE_READERS_MEM,
+    SIZE_ALL_MEM_TABLES,
+};
 use ::rocksdb::{
     ColumnFamily, CompactOptions, DB, DBRecoveryMode, FlushOptions, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
@@ -389,10 +392,12 @@ impl Engine for RocksDbEngine {
 
     fn sizes(&self) -> Result<Sizes, EngineError> {
         // Data in memory counts only without a write-ahead log; otherwise it is in the log file as well.
-        let memory = if self.log { 0 } else { self.sum(SIZE_ALL_MEM_TABLES)? };
-        let total = self.directory.size()? + memory;
+        let unflushed = self.sum(SIZE_ALL_MEM_TABLES)?;
+        let total = self.directory.size()? + if self.log { 0 } else { unflushed };
+        // Both families report the cache that they share.
+        let memory = unflushed + self.sum(BLOCK_CACHE_USAGE)? / 2 + self.sum(ESTIMATE_TABLE_READERS_MEM)?;
         let live = self.sum(ESTIMATE_LIVE_DATA_SIZE)? + self.sum(CUR_SIZE_ALL_MEM_TABLES)?;
-        Ok(Sizes { total, live: live.min(total) })
+        Ok(Sizes { total, live: live.min(total), memory })
     }
 }
 

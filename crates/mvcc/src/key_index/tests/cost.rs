@@ -74,7 +74,7 @@ fn pages_skip_deleted_subtrees() {
             let keys = |(key, _): (&[u8], Found)| key.to_vec();
             let view = &index;
             if reverse {
-                view.range_in(Direction::Descending, range, at).take(10).map(keys).collect::<Vec<_>>()
+                view.range_in(Direction::Descending, range, Revision::ZERO..=at).take(10).map(keys).collect::<Vec<_>>()
             } else {
                 view.range(range, at).take(10).map(keys).collect()
             }

@@ -23,12 +23,3 @@ fn rev(n: i64) -> Revision {
 fn id(revision: i64, sub: u32) -> ChangeId {
     ChangeId { revision: rev(revision), sub }
 }
-
-/// Returns the approximate heap memory of a vector in bytes, including the allocator's overhead.
-pub(super) fn heap_bytes<T>(items: &Vec<T>) -> usize {
-    let bytes = items.capacity() * size_of::<T>();
-    if bytes == 0 { 0 } else { bytes + ALLOCATION }
-}
-
-/// Average overhead of an allocation in bytes, caused by rounding up to a size class.
-pub(super) const ALLOCATION: usize = 16;

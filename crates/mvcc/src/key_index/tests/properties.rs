@@ -141,7 +141,11 @@ fn long_keys_keep_the_tree_valid() {
     }
     assert_eq!(index.count(&KeyInterval::prefix("x"), Revision::MAX), 40);
     assert_eq!(
-        index.range_in(Direction::Descending, &KeyInterval::prefix("x"), Revision::MAX).next().unwrap().0,
+        index
+            .range_in(Direction::Descending, &KeyInterval::prefix("x"), Revision::ZERO..=Revision::MAX)
+            .next()
+            .unwrap()
+            .0,
         long(39)
     );
     for n in 0..40 {

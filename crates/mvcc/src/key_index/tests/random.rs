@@ -272,7 +272,8 @@ impl Case {
         let expected = self.model.range(&range, at);
         let found = |(key, found): (&[u8], Found)| (key.to_vec(), found.change, found.newest);
         assert_eq!(view.range(&range, at).map(found).collect::<Vec<_>>(), expected, "{}", context());
-        let mut backwards: Vec<_> = view.range_in(Direction::Descending, &range, at).map(found).collect();
+        let mut backwards: Vec<_> =
+            view.range_in(Direction::Descending, &range, Revision::ZERO..=at).map(found).collect();
         backwards.reverse();
         assert_eq!(backwards, expected, "{}", context());
         assert_eq!(view.count(&range, at), expected.len() as u64, "{}", context());

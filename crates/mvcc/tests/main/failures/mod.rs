@@ -13,7 +13,7 @@ use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::{Error, Extension, Options, Store};
 use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
 
-/// Disables the record cache.
+/// Disables the cache of pairs.
 fn options() -> Options {
     Options { cache_bytes: 0, ..Options::default() }
 }

@@ -71,10 +71,10 @@ pub(crate) fn range(view: &View, request: &RangeRequest, expected: &Result<Found
     }
     let found = found.map(|(found, _)| found);
     ensure!(found == *expected, "{request:#?} found {found:#?}, not {expected:#?}");
-    let limits = stentor_mvcc::ReadLimits::bytes(usize::MAX);
-    let encoded = refusal(view.range_encoded_within(request, &ResponseHeader::default(), limits).map(Option::unwrap))?;
+    let encoded =
+        refusal(view.encode_range(request, &ResponseHeader::default()).and_then(stentor_mvcc::Encoder::into_vec))?;
     let decoded = match encoded {
-        Ok(bytes) => Ok(RangeResponse::decode(bytes).map_err(|e| e.to_string())?),
+        Ok(bytes) => Ok(RangeResponse::decode(&bytes[..]).map_err(|e| e.to_string())?),
         Err(error) => Err(error),
     };
     let decoded = decoded.map(|r| Found { kvs: r.kvs, more: r.more, count: r.count });

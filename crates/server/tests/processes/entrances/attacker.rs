@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::{OptionFuture, join, join_all};
 use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
 use parking_lot::Mutex;
@@ -35,6 +35,8 @@ pub(super) struct Call {
     pub(super) has_valid_token: bool,
     /// The body in gRPC, and everything that is sent in HTTP/1.1.
     pub(super) pieces: Vec<Bytes>,
+    /// Time after each piece.
+    pub(super) pause: Option<Duration>,
     /// Whether a gRPC request ends after the pieces.
     pub(super) is_complete: bool,
     /// Whether more than the beginning of the answer is read.
@@ -52,6 +54,7 @@ impl Call {
             headers: BTreeMap::from([("host", "localhost".to_owned())]),
             has_valid_token: true,
             pieces: Vec::new(),
+            pause: None,
             is_complete: false,
             reads: true,
             copies: 1,
@@ -77,6 +80,8 @@ impl Call {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Proof {
     Connected,
+    /// The first piece was sent.
+    Sent,
     /// The server has read from the body, or has answered.
     Noticed,
     /// The server has served the call, or lacked the resources for it.
@@ -88,6 +93,7 @@ pub(super) enum Proof {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Event {
     Connected,
+    Sent,
     BodyRead,
     Served,
     /// The server has told the client to try again.
@@ -152,6 +158,7 @@ impl Attacker {
         let is_root = self.call.has_valid_token && self.call.headers.contains_key("authorization");
         self.events.lock().iter().any(|event| match (self.call.proof, event) {
             (Proof::Connected, _) => *event == Event::Connected,
+            (Proof::Sent, _) => *event == Event::Sent,
             (_, Event::Served) | (Proof::Valid | Proof::Noticed, Event::Shortage) => true,
             (Proof::Noticed, Event::BodyRead | Event::Refused(_)) => true,
             (Proof::Noticed, Event::Unauthenticated) => !is_root,
@@ -183,7 +190,9 @@ impl Attacker {
         let send = async {
             for piece in &self.call.pieces {
                 writer.write_all(piece).await?;
+                self.note(Event::Sent);
                 self.bytes.fetch_add(piece.len(), Relaxed);
+                OptionFuture::from(self.call.pause.map(tokio::time::sleep)).await;
             }
             anyhow::Ok(())
         };
@@ -257,6 +266,8 @@ impl Attacker {
                     self.note(Event::BodyRead);
                 }
             }
+            self.note(Event::Sent);
+            OptionFuture::from(self.call.pause.map(tokio::time::sleep)).await;
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::iter::{once, repeat_n};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -33,12 +34,17 @@ static PADDING: LazyLock<Bytes> = LazyLock::new(|| vec![b' '; MESSAGE_BYTES].int
 static GZIP: LazyLock<Bytes> = LazyLock::new(|| {
     let mut message = Vec::new();
     prost::encoding::bytes::encode(1000, &*PADDING, &mut message);
+    gzip(&message).repeat(quick_or_full(12, 256)).into()
+});
+
+/// Returns a compressed message with its prefix.
+fn gzip(message: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
-    encoder.write_all(&message).unwrap();
+    encoder.write_all(message).unwrap();
     let mut compressed = framed(&encoder.finish().unwrap());
     compressed[0] = 1;
-    compressed.repeat(quick_or_full(12, 256)).into()
-});
+    compressed
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Attack {
@@ -48,6 +54,10 @@ pub(super) enum Attack {
     Stalled,
     /// Sends all but the end of a large request, and leaves many streams open.
     Unfinished,
+    /// Announces many requests, and sends nothing of them, or a byte now and then.
+    Announced,
+    /// Sends small requests that are large when they are decoded or answered.
+    Growing,
     /// Sends more and more, plain and compressed.
     Endless,
     /// Sends a long text in each field and in headers.
@@ -57,8 +67,16 @@ pub(super) enum Attack {
 }
 
 impl Attack {
-    pub(super) const ALL: [Attack; 6] =
-        [Attack::Expensive, Attack::Stalled, Attack::Unfinished, Attack::Endless, Attack::Long, Attack::Crowd];
+    pub(super) const ALL: [Attack; 8] = [
+        Attack::Expensive,
+        Attack::Stalled,
+        Attack::Unfinished,
+        Attack::Announced,
+        Attack::Growing,
+        Attack::Endless,
+        Attack::Long,
+        Attack::Crowd,
+    ];
 
     /// Returns the calls of this attack on all entrances. `token` is that of `root`.
     pub(super) fn calls(self, token: &str) -> Vec<Call> {
@@ -66,6 +84,8 @@ impl Attack {
             Attack::Expensive => expensive,
             Attack::Stalled => stalled,
             Attack::Unfinished => unfinished,
+            Attack::Announced => announced,
+            Attack::Growing => growing,
             Attack::Endless => endless,
             Attack::Long => long,
             Attack::Crowd => return crowd(),
@@ -116,7 +136,7 @@ fn expensive(call: Call) -> Vec<Call> {
 }
 
 fn stalled(mut call: Call) -> Vec<Call> {
-    // Most of these wait for memory. The error at their deadline shows that they have arrived.
+    // Some of these wait for their turn. The error at their deadline shows that they have arrived.
     if call
         .entrance
         .method
@@ -154,6 +174,48 @@ fn unfinished(call: Call) -> Vec<Call> {
         let request = requests::plain(call.entrance.grpc_path());
         let call = whole(&call.with_header("padding", &"x".repeat(HEADER_BYTES)), &request, 1);
         calls.push(Call { is_complete: false, copies: quick_or_full(50, 20_000), ..call });
+    }
+    calls
+}
+
+fn announced(mut call: Call) -> Vec<Call> {
+    call.headers.remove("authorization");
+    let announce = |(bytes, trickled): (usize, usize)| {
+        let (start, copies) = match call.entrance.protocol {
+            Protocol::Grpc => (Prefix::encode(bytes as u32).to_vec().into(), 50),
+            Protocol::Json => (call.head(&format!("content-length: {bytes}\r\n\r\n")), 1),
+            Protocol::WebSocket => ([call.head(UPGRADE), frame_header(true, bytes)].concat().into(), 1),
+            Protocol::Get => (call.head("padding: x"), 1),
+        };
+        let pieces = once(start).chain(repeat_n(PADDING.slice(..1), trickled)).collect();
+        Call { pieces, copies, pause: Some(Duration::from_secs(1)), proof: Proof::Sent, ..call.clone() }
+    };
+    [(60_000, 0), (MESSAGE_BYTES, 100)].map(announce).into()
+}
+
+fn growing(call: Call) -> Vec<Call> {
+    if call.entrance.method.is_none_or(|method| method.name != "Txn") {
+        return Vec::new();
+    }
+    let repeated = |op: &str, times| format!(r#"{{"success":[{}]}}"#, vec![op; times].join(","));
+    let nested = |txn: String, times| repeated(&format!(r#"{{"request_txn":{txn}}}"#), times);
+    let get = |key| format!(r#"{{"request_range":{{"key":{}}}}}"#, requests::base64(key));
+    let mut calls = vec![Call {
+        reads: false,
+        proof: Proof::Served,
+        copies: 8,
+        ..whole(&call, &repeated(&get("large/1"), 128), 1)
+    }];
+    // The first is valid, and the second has too many operations.
+    for json in [nested(nested(repeated(&get("w"), 32), 32), 32), repeated("{}", 500_000)] {
+        let mut call = whole(&call, &json, 1);
+        if call.entrance.protocol == Protocol::Grpc {
+            let pieces = vec![gzip(&message(call.entrance.grpc_path(), &json)).into()];
+            call = Call { pieces, copies: 50, ..call.with_header("grpc-encoding", "gzip") };
+        }
+        calls.push(call.clone());
+        call.headers.remove("authorization");
+        calls.push(call);
     }
     calls
 }

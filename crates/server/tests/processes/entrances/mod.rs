@@ -47,11 +47,8 @@ const LOG_BYTES: (usize, usize) = (1 << 20, 8 << 10);
 /// Bounds for the audit log.
 const AUDIT_BYTES: (usize, usize) = (16 << 20, 8 << 10);
 
-const FLAGS: &[&str] = &["--bcrypt-cost=4", "--audit-log-reads", "--max-request-bytes=700000"];
-
-/// Limits in MiB, lower than by default, so that the attacks reach them with less work.
-const LIMITS: [(&str, usize); 3] =
-    [("STENTOR_MAX_BUFFER_BYTES", 64), ("STENTOR_MAX_ANSWER_BYTES", 64), ("STENTOR_CACHE_BYTES", 16)];
+/// The limits are lower than by default, so that the attacks reach them with less work.
+const FLAGS: &[&str] = &["--bcrypt-cost=4", "--audit-log-reads", "--max-request-bytes=700000", "--memory-bytes=256MiB"];
 
 /// Minimum time of a round of the well-behaved client.
 const ROUND_TIME: Duration = Duration::from_millis(100);
@@ -73,9 +70,6 @@ impl Target {
         let metrics_port = free_port();
         server.flags.push(format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"));
         server.flags.push(format!("--audit-log={}", server.path("audit").display()));
-        for (name, limit) in LIMITS {
-            server.set_variable(name, Some(&(limit << 20).to_string()));
-        }
         if let Some(source) = source {
             let password = server.path("password");
             fs::write(&password, "root's").unwrap();

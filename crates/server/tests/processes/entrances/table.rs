@@ -36,7 +36,7 @@ fn cells(method: &Method) -> [&'static str; 7] {
         ("Auth", "UserAdd" | "UserChangePassword") => "root",
         _ => "small",
     };
-    let has_large_answers = matches!(service, "KV" | "History") && method.name != "Compact";
+    let has_large_answers = service == "KV" && method.name != "Compact";
     let writes =
         method.audit == Audit::Always && !["Snapshot", "Defragment", "MoveLeader", "Downgrade"].contains(&method.name);
     [

@@ -77,7 +77,7 @@ const SETUP: Setup = Setup {
         "--snapshot-catchup-entries=100",
         "--watch-progress-notify-interval=300ms",
         // The default depends on the machine.
-        "--max-buffer-bytes=256MiB",
+        "--memory-bytes=768MiB",
     ],
     has_tls: true,
     open_files: Some(OPEN_FILES),

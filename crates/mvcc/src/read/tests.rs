@@ -1,0 +1,158 @@
+use bytes::Bytes;
+use prost::Message;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader};
+
+use crate::engine::memory::{Disk, MemoryEngine};
+use crate::{Encoder, Options, Store, work};
+
+fn key(n: u32) -> Bytes {
+    format!("k{n:04}").into()
+}
+
+fn all() -> RangeRequest {
+    RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+}
+
+fn put(store: &Store, n: u32, value: Vec<u8>) {
+    store.put(PutRequest { key: key(n), value: value.into(), ..Default::default() }).unwrap();
+}
+
+fn filled(keys: u32, cache_bytes: usize) -> Store {
+    let options = Options { cache_bytes, ..Options::default() };
+    let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap();
+    (0..keys).for_each(|n| put(&store, n, vec![b'v'; 100]));
+    store
+}
+
+fn encoder(store: &Store, request: &RangeRequest) -> Encoder {
+    store.view().encode_range(request, &ResponseHeader::default()).unwrap()
+}
+
+fn list(store: &Store, request: &RangeRequest) -> RangeResponse {
+    RangeResponse::decode(&encoder(store, request).into_vec().unwrap()[..]).unwrap()
+}
+
+#[test]
+fn a_response_is_the_same_in_any_memory_whatever_happens_meanwhile() {
+    let mut rng = StdRng::seed_from_u64(22);
+    let store = filled(300, 1 << 20);
+    let mut overtaken = 0;
+    let mut whole = 0;
+    for _ in 0..1_000 {
+        let newest = store.view().revision().get();
+        let readable = store.view().compacted().map_or(1, |compacted| compacted.get())..=newest;
+        let mut sometimes = |range| if rng.random_ratio(1, 5) { rng.random_range(range) } else { 0 };
+        let request = RangeRequest {
+            key: key(sometimes(0..=300) as u32),
+            limit: sometimes(1..=200),
+            revision: sometimes(readable),
+            sort_order: sometimes(1..=2) as i32,
+            sort_target: sometimes(1..=4) as i32,
+            keys_only: sometimes(1..=1) == 1,
+            min_mod_revision: sometimes(1..=newest),
+            max_create_revision: sometimes(1..=newest),
+            ..all()
+        };
+        let expected = RangeResponse::from(store.view().range(&request).unwrap()).encode_to_vec();
+        let room = 1 << rng.random_range(10..19);
+        let mut encoder = encoder(&store, &request);
+        let mut message = Vec::new();
+        while !encoder.is_measured() || encoder.remaining() > 0 {
+            if encoder.is_measured() {
+                encoder.take(usize::MAX, &mut message);
+                if encoder.remaining() > 0 {
+                    encoder.read_ahead(room / 2).unwrap();
+                }
+            } else {
+                encoder.measure(room).unwrap();
+                encoder.shrink_to(room);
+                whole += usize::from(encoder.is_measured() && encoder.memory_bytes() > 0);
+            }
+            assert!(encoder.memory_bytes() <= room);
+            overtaken += usize::from(!encoder.follow(&store.view()));
+            let n = rng.random_range(0..300);
+            match rng.random_range(0..100) {
+                // This would never end if the encoder had a view.
+                0 if store.compact(store.view().revision()).is_ok() => store.finish_compactions().unwrap(),
+                1..4 => drop(store.delete_range(DeleteRangeRequest { key: key(n), ..Default::default() }).unwrap()),
+                4..15 => put(&store, n, vec![rng.random(); 1 << rng.random_range(0..12)]),
+                _ => {}
+            }
+        }
+        assert!(message == expected, "{request:?} in {room} bytes");
+    }
+    assert!(overtaken > 1_000 && whole > 100 && store.cache_bytes() > 0, "{overtaken}, {whole}");
+}
+
+#[test]
+fn first_pairs_continue_where_they_ended() {
+    let store = filled(100, 0);
+    for (limit, max_bytes) in [(0, 0), (7, 3_000), (0, 3_000), (100, 1 << 30)] {
+        let mut rest = RangeRequest { limit, ..all() };
+        let mut pairs = Vec::new();
+        loop {
+            let first = store.view().first_pairs(&rest, max_bytes).unwrap();
+            assert!(first.keys == 1 || first.encoder.remaining() <= max_bytes as u64);
+            pairs.extend(RangeResponse::decode(&first.encoder.into_vec().unwrap()[..]).unwrap().kvs);
+            let Some(last) = first.continues_after else { break };
+            rest.key = [&last[..], b"\0"].concat().into();
+        }
+        assert_eq!(pairs, list(&store, &all()).kvs);
+    }
+}
+
+#[test]
+fn values_that_exceed_the_memory_for_sorting_are_sorted() {
+    let mut rng = StdRng::seed_from_u64(77);
+    let store = filled(0, 0);
+    for n in 0..100 {
+        let mut value = vec![1; 100_000 * rng.random_range(1..4)];
+        let at = (45_000 * rng.random_range(0..7)).min(value.len() - 1);
+        value[at] = rng.random_range(0..3);
+        put(&store, n, value);
+    }
+    let mut expected = list(&store, &all()).kvs;
+    expected.sort_by(|a, b| b.value.cmp(&a.value));
+    let sorted = RangeRequest { sort_target: SortTarget::Value.into(), sort_order: SortOrder::Descend.into(), ..all() };
+    for limit in [40, 100] {
+        assert!(list(&store, &RangeRequest { limit, ..sorted.clone() }).kvs == expected[..limit as usize]);
+    }
+}
+
+#[test]
+fn a_filter_skips_the_subtrees_without_recent_changes() {
+    let store = filled(9_000, 0);
+    put(&store, 4_000, Vec::new());
+    let recent = RangeRequest { min_mod_revision: store.view().revision().get(), ..all() };
+    let (found, work) = work::measure(|| list(&store, &recent));
+    assert_eq!((found.kvs.len(), found.count), (1, 9_000));
+    assert!(work < 500 * work::KEY, "{work}");
+}
+
+#[test]
+fn the_cache_keeps_only_what_is_read_again_and_again() {
+    let pages = (0..10).map(|page| RangeRequest { key: key(page * 100), limit: 100, ..all() });
+    let gets = (0..1_000).map(|n| RangeRequest { key: key(n), ..Default::default() });
+    for requests in [Vec::from_iter(pages), Vec::from_iter(gets)] {
+        let store = filled(1_000, 64 << 20);
+        let scan = || work::measure(|| requests.iter().for_each(|request| drop(list(&store, request)))).1;
+        let uncached = scan();
+        assert!(store.cache_bytes() < 2_000, "a scan has left {} bytes", store.cache_bytes());
+        scan();
+        assert!(scan() < uncached / 4);
+        store.expire_cache();
+        assert!(store.cache_bytes() > 100_000);
+        store.expire_cache();
+        assert_eq!(store.cache_bytes(), 0);
+    }
+}
+
+#[test]
+fn the_cache_is_bounded() {
+    let store = filled(2_000, 64 << 10);
+    (0..3).for_each(|_| drop(list(&store, &all())));
+    assert!((32 << 10..=64 << 10).contains(&store.cache_bytes()), "{}", store.cache_bytes());
+}
