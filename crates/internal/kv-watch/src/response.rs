@@ -113,6 +113,7 @@ impl Held {
 
     fn shrink_to(&mut self, bytes: usize) {
         self.encoder.shrink_to(bytes);
+        self.encoder.shrink_order_to(self.share.order_bytes());
         self.share.set(self.encoder.memory_bytes());
     }
 
@@ -133,7 +134,9 @@ impl Held {
     fn read_ahead(&mut self) -> Result<(), Error> {
         let room = self.piece_bytes();
         self.share.set(room);
-        self.encoder.read_ahead(room)
+        self.encoder.read_ahead(room)?;
+        self.encoder.shrink_order_to(self.share.order_bytes());
+        Ok(())
     }
 
     /// Returns the next slice, which is empty if its pairs have to be read first. Returns `None` at the end.

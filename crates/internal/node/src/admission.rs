@@ -83,7 +83,12 @@ impl Share {
 
     /// Returns the size of a piece of a larger response. Many slow clients leave room for each other.
     pub fn piece_bytes(&self) -> usize {
-        self.available() / 16
+        self.available().saturating_sub(self.budget_bytes / 8) / 16
+    }
+
+    /// Returns the memory for the order of a sorted range. Pieces leave an eighth for this, since it is costly to restore.
+    pub fn order_bytes(&self) -> usize {
+        self.available() / 2
     }
 
     /// Returns the number of bytes that the other shares have left.

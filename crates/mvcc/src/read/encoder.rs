@@ -79,6 +79,18 @@ enum Part {
     Unread(Box<Cursor>, usize),
 }
 
+impl Step {
+    fn cursor(&mut self) -> Option<&mut Cursor> {
+        if let Step::Pairs(cursor) = self { Some(cursor) } else { None }
+    }
+}
+
+impl Part {
+    fn cursor(&mut self) -> Option<&mut Cursor> {
+        if let Part::Unread(cursor, _) = self { Some(cursor) } else { None }
+    }
+}
+
 /// The first pairs of a range.
 #[derive(Debug)]
 pub struct FirstPairs {
@@ -233,16 +245,12 @@ impl Encoder {
     /// Forgets all pairs if they take more than `max_bytes` of memory. Call it after each step of the first pass. If the
     /// whole message fits, the encoder lets go of the store. Later calls have no effect.
     pub fn shrink_to(&mut self, max_bytes: usize) {
-        if self.memory_bytes() > max_bytes && !self.is_settled {
+        if self.read_bytes > max_bytes && !self.is_settled {
             // The parts keep their places, to which `open` refers.
             let read = self.parts.iter_mut().filter(|part| matches!(part, Part::Read(_)));
             read.for_each(|part| *part = Part::Fields(Vec::new()));
             self.read_bytes = 0;
             self.has_forgotten = true;
-            if let Some(Step::Pairs(cursor)) = self.steps.front_mut() {
-                cursor.shrink_to(max_bytes);
-                self.cursor_bytes = cursor.memory_bytes();
-            }
         }
         if self.is_measured() {
             self.is_settled = true;
@@ -253,6 +261,18 @@ impl Encoder {
                 Part::Unread(..) => self.has_forgotten,
             });
             self.parts.shrink_to_fit();
+        }
+    }
+
+    /// Keeps only `max_bytes` of the order of a sorted range. The range is sorted again when that part runs out.
+    pub fn shrink_order_to(&mut self, max_bytes: usize) {
+        let cursor = match self.steps.front_mut() {
+            Some(step) => step.cursor(),
+            None => self.parts.iter_mut().find_map(Part::cursor),
+        };
+        if let Some(cursor) = cursor {
+            cursor.shrink_to(max_bytes);
+            self.cursor_bytes = cursor.memory_bytes();
         }
     }
 
@@ -283,8 +303,7 @@ impl Encoder {
         }
     }
 
-    /// Reads up to `max_bytes` of forgotten pairs again. Call it when [`Encoder::take`] yields nothing. The order of a sorted
-    /// range may take as much memory again.
+    /// Reads up to `max_bytes` of forgotten pairs again. Call it when [`Encoder::take`] yields nothing.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails. The encoder is of no use afterwards.
@@ -318,7 +337,6 @@ impl Encoder {
             ready.extend(piece.buffers.into_iter().map(Part::Read));
             self.cursor_bytes = 0;
             if cursor.position.end.is_none() {
-                cursor.shrink_to(max_bytes);
                 self.cursor_bytes = cursor.memory_bytes();
                 self.parts.push_front(Part::Unread(cursor, sent));
             }
@@ -333,14 +351,8 @@ impl Encoder {
     /// Returns false if some pairs need their old index, because their revision was compacted, or because they were
     /// selected in the middle of a transaction.
     pub fn follow(&mut self, newest: &View) -> bool {
-        let measured = self.parts.iter_mut().filter_map(|part| match part {
-            Part::Unread(cursor, _) => Some(cursor),
-            _ => None,
-        });
-        let others = self.steps.iter_mut().filter_map(|step| match step {
-            Step::Pairs(cursor) => Some(cursor),
-            _ => None,
-        });
+        let measured = self.parts.iter_mut().filter_map(Part::cursor);
+        let others = self.steps.iter_mut().filter_map(Step::cursor);
         let mut has_followed = true;
         let mut shared = None;
         for cursor in measured.chain(others) {

@@ -58,18 +58,20 @@ pub fn field_length(wire: &[u8]) -> Result<Option<usize>, Malformed> {
     Ok(next_field(&mut rest)?.map(|_| wire.len() - rest.len()))
 }
 
-/// Writes a message as a JSON object while it arrives. Of the messages within it, too, only the current string or byte
-/// string has to be in memory.
+/// Writes a message as a JSON object while it arrives. Of the messages within it, too, only the current string has to be
+/// in memory. Byte strings are written in pieces.
 #[derive(Debug)]
 pub struct PieceWriter {
     /// The unfinished objects, outermost first, each with the number of bytes that remain of it after those within it.
     open: Vec<(ObjectWriter, usize)>,
+    /// Number of bytes that remain of an unfinished byte string.
+    bytes_left: usize,
 }
 
 impl PieceWriter {
     /// Appends the start of a message of `length` bytes.
     pub fn new(message: MessageId, length: usize, style: Style, to: &mut Vec<u8>) -> Self {
-        PieceWriter { open: vec![(ObjectWriter::new(message, style, to), length)] }
+        PieceWriter { open: vec![(ObjectWriter::new(message, style, to), length)], bytes_left: 0 }
     }
 
     /// Appends as much of `wire` as possible, and returns the number of bytes that this takes.
@@ -77,6 +79,18 @@ impl PieceWriter {
         let mut used = 0;
         while let Some((object, left)) = self.open.last_mut() {
             let rest = wire.get(used..).unwrap_or_default();
+            if self.bytes_left > 0 {
+                // Base64 encodes three bytes at a time, and may be padded only at its end.
+                let length = if rest.len() >= self.bytes_left { self.bytes_left } else { rest.len() / 3 * 3 };
+                unquoted_base64(rest.split_at(length).0, to);
+                used += length;
+                self.bytes_left -= length;
+                if self.bytes_left > 0 {
+                    break;
+                }
+                to.push(b'"');
+                continue;
+            }
             let rest = rest.get(..*left).unwrap_or(rest);
             let (complete, incomplete) = rest.split_at(object.push(rest, to)?);
             used += complete.len();
@@ -89,11 +103,17 @@ impl PieceWriter {
                 return Err(Malformed);
             }
             let mut content = incomplete;
-            let Some((inner, length)) = object.enter(&mut content, to)? else { break };
+            let Some((kind, length)) = object.enter(&mut content, to)? else { break };
             let head = incomplete.len() - content.len();
             used += head;
             *left = (*left - head).checked_sub(length).ok_or(Malformed)?;
-            self.open.push((inner, length));
+            if let Kind::Message(id) = kind {
+                let inner = ObjectWriter::new(id, object.style, to);
+                self.open.push((inner, length));
+            } else {
+                to.push(b'"');
+                self.bytes_left = length;
+            }
         }
         Ok(used)
     }
@@ -139,19 +159,20 @@ impl ObjectWriter {
         Ok(wire.len() - rest.len())
     }
 
-    /// If `wire` begins with the key and the length of a field that is a message, takes them and appends the start of
-    /// that message. Returns its writer and its length.
-    fn enter(&mut self, wire: &mut &[u8], to: &mut Vec<u8>) -> Result<Option<(ObjectWriter, usize)>, Malformed> {
+    /// If `wire` begins with the key and the length of a message or a byte string, takes them and appends the name of the
+    /// field. Returns its kind and its length.
+    fn enter(&mut self, wire: &mut &[u8], to: &mut Vec<u8>) -> Result<Option<(Kind, usize)>, Malformed> {
         let Some(key) = varint(wire)?.filter(|key| key & 7 == WireType::LengthDelimited as u64) else {
             return Ok(None);
         };
         let field = self.message.field_numbered(u32::try_from(key >> 3).map_err(|_| Malformed)?);
-        let (Some(field @ Field { kind: Kind::Message(id), .. }), Some(length)) = (field, varint(wire)?) else {
+        let (Some(field @ Field { kind: Kind::Message(_) | Kind::Bytes, .. }), Some(length)) = (field, varint(wire)?)
+        else {
             return Ok(None);
         };
         self.name(field, to);
         let length = usize::try_from(length).map_err(|_| Malformed)?;
-        Ok(Some((ObjectWriter::new(*id, self.style, to), length)))
+        Ok(Some((field.kind, length)))
     }
 
     /// Appends the end of the object.
@@ -230,13 +251,17 @@ pub fn string(text: &str, to: &mut Vec<u8>) {
 /// Appends bytes as a string in base64.
 pub fn base64(bytes: &[u8], to: &mut Vec<u8>) {
     to.push(b'"');
+    unquoted_base64(bytes, to);
+    to.push(b'"');
+}
+
+fn unquoted_base64(bytes: &[u8], to: &mut Vec<u8>) {
     let start = to.len();
     to.resize(start + bytes.len().div_ceil(3) * 4, 0);
     if let Some(encoded) = to.get_mut(start..) {
         // The slice has exactly the necessary length.
         let _ = STANDARD.encode_slice(bytes, encoded);
     }
-    to.push(b'"');
 }
 
 /// Appends text that needs no escapes.

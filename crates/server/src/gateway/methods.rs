@@ -28,7 +28,7 @@ use super::call::{self, FindGrpc, Grpc};
 use super::{error, websocket};
 
 /// Answers above this size in bytes are converted while they are sent, so that they take little memory. Their length
-/// isn't known in advance.
+/// isn't known in advance. While memory is short, so are all that have several pieces.
 const WHOLE_BYTES: usize = 1 << 20;
 
 /// HTTP clients receive errors of these services without their codes, as in etcd.
@@ -207,14 +207,16 @@ async fn unary(grpc: Grpc, route: Route, request: Request<Body>) -> Result<Respo
     let mut answers = Answers::of(grpc, request).await?;
     let Some(length) = answers.begin().await? else { return Err(Status::internal("the service sent no answer")) };
     let mut charge = answers.account.for_response();
+    let is_whole = length <= PIECE_BYTES || length <= WHOLE_BYTES && answers.account.has_plenty();
     let mut pieces = answer(route.method.output, answers, length);
-    if length > WHOLE_BYTES {
+    if !is_whole {
         return Ok(json_response(Body::from_stream(pieces)));
     }
+    charge.set(length);
     let mut json = pieces.next().await.transpose()?.unwrap_or_default();
     while let Some(piece) = pieces.next().await {
         json.append(&mut piece?);
-        charge.set(json.len());
+        charge.set(json.len().max(length));
     }
     Ok(json_response(Body::from(json)))
 }

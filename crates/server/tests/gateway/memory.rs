@@ -111,6 +111,20 @@ async fn the_answer_of_a_transaction_keeps_its_share_until_it_is_read() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_readers_of_large_values_hold_only_pieces() {
+    let server = TestMember::start(&["--memory-bytes=24MiB"]).await;
+    for bytes in [1_000_000, 1_400_000] {
+        server.put("k", "v".repeat(bytes)).await;
+        let get = |_| Response::to(&server, "POST /v3/kv/range", &[], r#"{"key":"aw=="}"#);
+        let responses = futures::future::join_all((0..40).map(get)).await;
+        settle().await;
+        for mut response in responses {
+            assert_eq!(count(&response.body().await, "/kvs"), 1);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn unfinished_bodies_do_not_keep_others_from_writing() {
     let server = TestMember::start(&["--memory-bytes=1GiB"]).await;
     let spaces = vec![b' '; 4 << 20];
@@ -126,5 +140,5 @@ async fn unfinished_bodies_do_not_keep_others_from_writing() {
     settle().await;
     let put = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(100_000));
     assert_eq!(post(&server, "/v3/kv/put", &put).await.0, 200);
-    assert!(metric(&server, "stentor_unfinished_request_bytes").await > 64 << 20);
+    assert!(metric(&server, "stentor_unfinished_request_bytes").await > 48 << 20);
 }

@@ -47,6 +47,8 @@ fn a_scan_of_more_keys_needs_no_more_memory() {
         let store = store();
         store.txn().then_all((0..keys).map(|n| put(format!("{n:04}"), ""))).commit().unwrap();
         let scan = || assert_eq!(store.scan(KeyRange::all()).count(), keys);
+        // The engine in memory allocates a reference count for each value when it is first shared.
+        scan();
         allocation_counter::measure(scan).bytes_max
     };
     let few = peak_bytes(1_000);
