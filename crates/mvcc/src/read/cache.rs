@@ -108,10 +108,11 @@ impl Cache {
         Some(Record::clone(&record))
     }
 
-    /// Adds a record that was read from the engine, if that wasn't the first time.
+    /// Adds a record that was read from the engine, if that wasn't the first time. The first eighth of the cache
+    /// takes any record, so that the keys of a small store aren't all missed twice.
     pub(crate) fn offer(&self, record: &Record) {
         let period = self.0.load();
-        if period.is_repeated(Key::Record(record.id)) {
+        if period.is_repeated(Key::Record(record.id)) || period.entries.weight() < period.entries.capacity() / 8 {
             period.entries.insert(Key::Record(record.id), Entry::Record(Arc::new(record.clone())));
         }
     }

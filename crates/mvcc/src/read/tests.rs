@@ -137,11 +137,11 @@ fn a_filter_skips_the_subtrees_without_recent_changes() {
 fn the_cache_keeps_only_what_is_read_again_and_again() {
     let pages = (0..10).map(|page| RangeRequest { key: key(page * 100), limit: 100, ..all() });
     let gets = (0..1_000).map(|n| RangeRequest { key: key(n), ..Default::default() });
-    for requests in [Vec::from_iter(pages), Vec::from_iter(gets)] {
-        let store = filled(1_000, 64 << 20);
+    for (requests, max_bytes) in [(Vec::from_iter(pages), 20_000), (Vec::from_iter(gets), 150_000)] {
+        let store = filled(1_000, 1 << 20);
         let scan = || work::measure(|| requests.iter().for_each(|request| drop(list(&store, request)))).1;
         let uncached = scan();
-        assert!(store.cache_bytes() < 2_000, "a scan has left {} bytes", store.cache_bytes());
+        assert!(store.cache_bytes() < max_bytes, "a scan has left {} bytes", store.cache_bytes());
         scan();
         assert!(scan() < uncached / 4);
         store.expire_cache();
