@@ -64,7 +64,7 @@ impl Responder {
         let length = encoder.remaining();
         if encoder.is_measured() && (length <= TINY_BYTES as u64 || length <= SMALL_BYTES && !self.account.must_wait())
         {
-            // It is sent in one frame, so that the transport charges all of it.
+            // Send a small response as one frame, since the transport charges only the frames that it has been given.
             let mut whole = Vec::with_capacity(PREFIX_BYTES + length as usize);
             whole.extend(prefix(length)?);
             encoder.take(usize::MAX, &mut whole);
@@ -157,7 +157,7 @@ struct Large {
     /// locks within this one.
     held: Arc<Mutex<Result<Held, &'static str>>>,
     responder: Responder,
-    /// Progress of the whole connection, whose responses may take turns on a slow link.
+    /// Counts the bytes of all large responses on the connection. On a slow link, one may wait long for the others.
     progress: Arc<AtomicUsize>,
     _watchdog: AbortOnDropHandle<()>,
 }
@@ -199,7 +199,7 @@ impl Large {
             yield Bytes::copy_from_slice(&prefix);
             while let Some(slice) = self.with(Held::next_slice)? {
                 if slice.is_empty() {
-                    // One slice is read even if no memory is free, so a connection does that for one response at a time.
+                    // This read may exceed the budget by a slice. The turn limits that to one slice per connection.
                     let _turn = self.responder.account.turn().await;
                     let cost = self.with(|held| held.encoder.estimate().max(held.piece_bytes() as u64))?;
                     self.read(cost, Held::read_ahead).await?;

@@ -65,8 +65,8 @@ impl ReadAdmission {
     }
 }
 
-/// The memory of one response; released when dropped. Nobody waits for it, so its holder must make do with a part of what
-/// is left.
+/// The memory of one response; released when dropped. Growing a share never waits or fails, so the holder must stay
+/// within the sizes that its methods return.
 #[derive(Debug)]
 pub struct Share {
     budget_bytes: usize,

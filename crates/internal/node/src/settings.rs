@@ -143,13 +143,13 @@ impl Settings {
 /// The sizes of a member's caches and buffers, in bytes; see docs/design/memory.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// For requests, and for responses that clients haven't read yet.
+    /// Budget for requests, and for responses that clients haven't read yet.
     pub buffer_bytes: usize,
-    /// For what large responses have read ahead.
+    /// Budget for the pairs that large responses have read and not sent yet.
     pub read_bytes: usize,
-    /// For key-value pairs that are read repeatedly.
+    /// Size of the cache for key-value pairs that are read repeatedly.
     pub cache_bytes: usize,
-    /// The unit for small buffers: those of the engine, of the log, and of events.
+    /// Size of a write buffer of the engine. The caches of blocks, log entries and events are proportional to it.
     pub unit_bytes: usize,
 }
 

@@ -52,7 +52,7 @@ pub(crate) enum Priority {
     Urgent,
 }
 
-/// What a charge is for. `Request`, `Response` and `Queue` are buffers.
+/// Determines the part of the budget to which a charge counts. `Request`, `Response` and `Queue` count as buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Upload,
@@ -81,7 +81,7 @@ impl Purpose {
 pub(crate) struct Budget {
     bytes: usize,
     uploads: MemoryPool,
-    /// Memory for decoding: of ordinary requests, and of those that would take much of it.
+    /// Memory for decoded requests. Large ones use the second queue, so that ordinary ones don't wait for them.
     decoding: [FairSemaphore; 2],
     /// Sum of the ledgers, which can be read without their lock.
     used: AtomicUsize,
@@ -219,7 +219,7 @@ struct Balance {
     sent: Notify,
     /// Queue of the calls that wait for room.
     waiting: tokio::sync::Mutex<()>,
-    /// Taken before `waiting`, if both are held.
+    /// See [`MemoryAccount::turn`]. Taken before `waiting`, if both are held.
     turn: tokio::sync::Mutex<()>,
 }
 

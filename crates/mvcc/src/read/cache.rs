@@ -1,4 +1,4 @@
-//! The cache of key-value pairs. An entry is admitted when it is read for the second time, and leaves when it hasn't been
+//! The cache of key-value pairs. An entry is usually admitted when it is read for the second time, and leaves when it hasn't been
 //! read for a whole period.
 //!
 //! It has single records, and for lists the encoded pairs of whole leaves of the key index. A pair is identified by the

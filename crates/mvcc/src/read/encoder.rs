@@ -48,7 +48,8 @@ pub struct Encoder {
     steps: VecDeque<Step>,
     /// The nested messages that are being measured: the place of each head in `parts`, and the length before its content.
     open: Vec<(usize, u64)>,
-    /// What was measured. Until the first pass ends or forgets, it has the pairs both as `Read` and as `Unread`.
+    /// What was measured. During the first pass, the `Read` pairs of an operation are followed by an `Unread` cursor
+    /// for the same pairs. Only one of the two is sent.
     parts: VecDeque<Part>,
     /// Number of bytes at the start of the first part that were taken.
     taken: usize,
