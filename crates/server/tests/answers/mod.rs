@@ -182,7 +182,11 @@ async fn any_number_of_reads_are_served_without_free_memory() {
     let kv = server.kv();
     for bytes in [60_000, 140_000] {
         server.put("large", vec![0; bytes]).await;
-        let read = async |_| kv.clone().range(get("large")).await.unwrap().into_inner().kvs[0].value.len();
+        let read = async |_| {
+            let response = kv.clone().range(get("large")).await.unwrap();
+            assert!(in_flight(&server) <= BUDGET + (32 << 10), "a connection reads one slice at a time");
+            response.get_ref().kvs[0].value.len()
+        };
         assert_eq!(join_all((0..1100).map(read)).await, [bytes; 1100]);
     }
 }

@@ -123,15 +123,17 @@ async fn calls_that_announce_or_stall_get_nobody_else_refused() {
 async fn an_admitted_upload_finishes_although_other_calls_have_filled_the_memory() {
     let harness = Harness::new(slow(Duration::from_secs(5)));
     let (mut send, _) = harness.h2().await;
-    let mut rest = Bytes::from(framed(0, &vec![0; 60_000]));
+    // With its head, this exceeds what a connection may always hold.
+    let mut rest = Bytes::from(framed(0, &vec![0; 65_000]));
     let (response, mut body) = send.send_request(grpc(PUT), false).unwrap();
     body.send_data(rest.split_to(5), false).unwrap();
     settle().await;
-    let others = join_all((0..4000).map(|_| call(&mut send, PUT, message(9))));
+    let mut clients = join_all((0..20).map(|_| harness.h2())).await;
+    let others = join_all((0..5000).map(|n| call(&mut clients[n / 250].0, PUT, message(9))));
     settle().await;
     body.send_data(rest, true).unwrap();
     assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
-    assert_eq!(others.await[3999], "8");
+    assert!(others.await.contains(&"8".to_owned()));
 }
 
 #[tokio::test(start_paused = true)]
