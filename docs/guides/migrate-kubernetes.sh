@@ -56,8 +56,8 @@ start_members() {
 write() {
     for ((n = 0; ; n++)); do
         [[ -e stop ]] && return
-        "${curl[@]}" $objects -H 'Content-Type: application/json' -d '{"metadata":{"name":"n'$n'"}}' -o answer || continue
-        jq -r "$identity" answer >>created
+        "${curl[@]}" $objects -H 'Content-Type: application/json' -d '{"metadata":{"name":"n'$n'"}}' -o response || continue
+        jq -r "$identity" response >>created
     done
 }
 
@@ -111,7 +111,7 @@ wait $writer
 grep -xFf created listed | diff created -
 wait_for has_lines events "$(wc -l <listed)"
 jq -r ".object | $identity" events | diff listed -
-# The API server may have answered from its cache.
+# The API server may have responded from its cache.
 stentorctl get --prefix /registry/configmaps/default/ -w json |
     jq '.kvs[].mod_revision' | sort -n | diff <(cut -d ' ' -f 1 listed) -
 "${curl[@]}" $api/api/v1/namespaces/default/events/leased >/dev/null

@@ -3,19 +3,16 @@
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::cmd::{
-    alarm, auth, cert, check, compaction, completion, defrag, del, diff, doctor, elect, endpoint, get, history, lease,
-    lock, log, ls, make_mirror, member, move_leader, put, relay, restore_keys, role, search, snapshot, top, txn, undo,
-    user, watch, watchers,
-};
-use crate::failure::{Failure, Result};
+use crate::cmd::Command;
+use crate::failure::Result;
 use crate::flags::like_go;
+use crate::guesses;
 use crate::print::show;
 use crate::session::Globals;
-use crate::{go, guesses};
+use crate::usage::{Place, help_or_failure};
 
 /// A command line client for Stentor and etcd.
 #[derive(Debug, Parser)]
@@ -47,74 +44,6 @@ Find out what has changed, and put it back (Stentor only):
 
 Each global flag can also be set by an environment variable, such as ETCDCTL_ENDPOINTS for
 --endpoints. Flags take precedence.";
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    Get(get::Args),
-    Ls(ls::Args),
-    Put(put::Args),
-    Del(del::Args),
-    Txn(txn::Args),
-    Watch(watch::Args),
-    History(history::Args),
-    Diff(diff::Args),
-    Undo(undo::Args),
-    RestoreKeys(restore_keys::Args),
-    Search(search::Args),
-    Top(top::Args),
-    Watchers(watchers::Args),
-    #[command(subcommand)]
-    Relay(relay::Command),
-    #[command(alias = "compact")]
-    Compaction(compaction::Args),
-    #[command(subcommand)]
-    Lease(lease::Command),
-    Lock(lock::Args),
-    Elect(elect::Args),
-    Status(doctor::status::Args),
-    Endpoint(endpoint::Args),
-    Doctor(doctor::Args),
-    #[command(subcommand)]
-    Member(member::Command),
-    MoveLeader(move_leader::Args),
-    #[command(subcommand)]
-    Snapshot(snapshot::Command),
-    MakeMirror(make_mirror::Args),
-    #[command(subcommand)]
-    Log(log::Command),
-    Defrag(defrag::Args),
-    #[command(subcommand)]
-    Alarm(alarm::Command),
-    #[command(subcommand)]
-    Auth(auth::Command),
-    #[command(subcommand)]
-    User(user::Command),
-    #[command(subcommand)]
-    Role(role::Command),
-    Cert(cert::Args),
-    #[command(subcommand)]
-    Check(check::Command),
-    /// Print the version
-    Version {
-        #[arg(hide = true)]
-        ignored: Vec<String>,
-    },
-    /// Show the global flags
-    #[command(hide = true)]
-    Options,
-    Completion(completion::Args),
-}
-
-impl Command {
-    /// Returns whether the command only works with files.
-    pub(crate) fn is_offline(&self) -> bool {
-        match self {
-            Command::Cert(_) | Command::Log(_) => true,
-            Command::Snapshot(args) => args.is_offline(),
-            _ => false,
-        }
-    }
-}
 
 /// Prints the version, and that of the supported etcd API.
 pub(crate) fn show_version() -> Result<()> {
@@ -150,17 +79,11 @@ pub(crate) fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<A
     let parsed = command.try_get_matches_from(args).and_then(|mut m| Args::from_arg_matches_mut(&mut m));
     match parsed {
         Ok(args) => Ok(Some(args)),
+        Err(error) if error.kind() == ErrorKind::MissingSubcommand => {
+            show(self::command().render_help().to_string()).map(|()| None)
+        }
         Err(error) => help_or_failure(&error, &Place { names, flags }).map(|()| None),
     }
-}
-
-/// The command in which an error was found.
-#[derive(Default)]
-pub(crate) struct Place {
-    /// The names of the program and the commands.
-    names: Vec<String>,
-    /// Their long flags.
-    flags: Vec<String>,
 }
 
 /// Replaces the name of a command that another tool has by ours.
@@ -215,74 +138,6 @@ fn are_flags(commands: &[&clap::Command], args: &[OsString]) -> bool {
         }
     }
     true
-}
-
-/// Prints help if requested. Otherwise returns the error in etcdctl's wording.
-pub(crate) fn help_or_failure(error: &clap::Error, place: &Place) -> Result<()> {
-    use ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand, DisplayVersion, MissingSubcommand};
-    if error.kind() == MissingSubcommand {
-        return show(command().render_help().to_string());
-    }
-    if matches!(error.kind(), DisplayHelp | DisplayHelpOnMissingArgumentOrSubcommand | DisplayVersion) {
-        return show(error.render().to_string());
-    }
-    Err(Failure::error(explain(error, place)))
-}
-
-/// Minimum similarity for a suggestion, from 0 to 1. A single extra, missing or swapped letter is above it.
-const MIN_SIMILARITY: f64 = 0.85;
-
-fn explain(error: &clap::Error, place: &Place) -> String {
-    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
-    let similar = |name: &str, kind| {
-        let meant = match error.get(kind) {
-            Some(ContextValue::String(one)) => Some(one),
-            // clap sorts suggestions by similarity, the best one last.
-            Some(ContextValue::Strings(several)) => several.last(),
-            _ => None,
-        };
-        // Filter the suggestions, since clap suggests even `--endpoints` for `--nope`.
-        let meant =
-            meant.filter(|meant| strsim::jaro(name.trim_matches('-'), meant.trim_matches('-')) > MIN_SIMILARITY);
-        meant.map_or_else(String::new, |meant| format!("; did you mean {meant}?"))
-    };
-    let usage = error.get(ContextKind::Usage).map(|usage| format!("\n{usage}")).unwrap_or_default();
-    match error.kind() {
-        ErrorKind::UnknownArgument => {
-            let flag = context(ContextKind::InvalidArg);
-            if !flag.starts_with('-') {
-                return format!("unexpected argument {}{usage}", go::quote(flag));
-            }
-            let meant = guesses::flag(&flag, &|name| place.flags.iter().any(|flag| flag == name));
-            let meant = meant.map(|meant| format!("; did you mean {meant}?"));
-            // A single dash: combined short flags, the first of which is unknown.
-            match flag.strip_prefix('-').filter(|f| !f.starts_with('-')) {
-                Some(cluster) => {
-                    let first: String = cluster.chars().take(1).collect();
-                    format!("unknown shorthand flag: '{first}' in {flag}{}{usage}", meant.unwrap_or_default())
-                }
-                None => {
-                    let meant = meant.unwrap_or_else(|| similar(&flag, ContextKind::SuggestedArg));
-                    format!("unknown flag: {flag}{meant}{usage}")
-                }
-            }
-        }
-        ErrorKind::InvalidSubcommand => {
-            let name = context(ContextKind::InvalidSubcommand);
-            let advice = guesses::advice(&name).filter(|_| place.names.len() == 1).map(|advice| format!(": {advice}"));
-            let advice = advice.unwrap_or_else(|| similar(&name, ContextKind::SuggestedSubcommand));
-            let parent = place.names.join(" ");
-            format!("unknown command \"{name}\" for \"{parent}\"{advice}\n\nRun '{parent} --help' for usage.")
-        }
-        ErrorKind::ValueValidation => {
-            let flag = context(ContextKind::InvalidArg);
-            let flag = flag.split([' ', '[', '=']).next().unwrap_or_default();
-            let value = go::quote(context(ContextKind::InvalidValue));
-            let cause = std::error::Error::source(error).map(ToString::to_string).unwrap_or_default();
-            format!("invalid argument {value} for \"{flag}\" flag: {cause}{usage}")
-        }
-        _ => error.render().to_string().trim_start_matches("error: ").trim_end().to_owned(),
-    }
 }
 
 #[cfg(test)]

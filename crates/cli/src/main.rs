@@ -25,13 +25,13 @@
 //!   reason. `--insecure-skip-tls-verify` applies to every encrypted connection.
 //! - `snapshot status` and `restore` read snapshots of Stentor and etcd. `snapshot export` converts the former for etcd.
 //!   The file `-` is standard input or output.
-//! - The default timeout doesn't apply to work that grows with the store: see `Session::patient`.
+//! - The default timeout doesn't apply to work that grows with the store: see `Session::long_running`.
 //! - Messages have no size limit unless `--max-request-bytes` or `--max-recv-bytes` sets one.
 //! - `auth enable` creates the user `root` if the client's certificate has that name.
 //! - There is no command `downgrade`.
 //! - `watch` has `--from-key`. With that or `--prefix`, it needs no key. `compaction` also takes a time.
 //! - Names from other tools, such as `rm` or `members`, run the command that they mean: see `guesses.rs`.
-//! - On a terminal, a line on standard error says if an answer is partial or empty, and what to try next.
+//! - On a terminal, a line on standard error says if a response is partial or empty, and what to try next.
 
 mod args;
 mod cmd;
@@ -40,6 +40,7 @@ mod failure;
 mod flags;
 mod go;
 mod guesses;
+mod interrupts;
 mod json;
 mod moment;
 mod os;
@@ -50,9 +51,10 @@ mod screen;
 mod session;
 mod table;
 mod tls;
+mod usage;
 mod value_diff;
 
-use args::Command;
+use cmd::Command;
 use failure::{Failure, Result};
 use session::Session;
 
@@ -76,7 +78,7 @@ fn start() -> Result<()> {
     // These commands contact no server, so they must work with invalid settings.
     match args.command {
         Command::Version { .. } => return args::show_version(),
-        Command::Completion(completion) => return completion.run(),
+        Command::Completion(completion) => return completion.run(args::command()),
         Command::Options => return args::show_options(),
         Command::Cert(_) if args.globals.cert_dir.is_some() => {
             return Err(Failure::args("--cert-dir is for connections: name the directory of the CA with --dir"));

@@ -7,7 +7,7 @@ use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use stentor_client::Revision;
-use stentor_client::history::{Moment, Stamp};
+use stentor_client::history::Moment;
 
 /// Explanation for the help of each command that takes a moment.
 pub(crate) const HELP: &str = "\
@@ -21,13 +21,6 @@ A MOMENT is one of:
 /// Says why the revision of a time may be the wrong one.
 pub(crate) const UNRELIABLE: &str = "the revision of that time is uncertain, because the servers' clocks have jumped or \
 disagree, or because the store was restored since";
-
-/// Warns if wrong clocks may have led to the wrong revision.
-pub(crate) fn warn_if_unreliable(found: Stamp) {
-    if !found.is_reliable {
-        eprintln!("Warning: {UNRELIABLE}. Using {}.", crate::print::stamp(found));
-    }
-}
 
 /// Returns whether an error says that a moment is older than the kept history.
 pub(crate) fn is_before_history(error: &stentor_client::Error) -> bool {

@@ -1,4 +1,4 @@
-//! What differs between Unix and Windows.
+//! Functions that differ between Unix and Windows.
 
 use std::ffi::OsString;
 use std::fs::File;

@@ -12,10 +12,9 @@ use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use stentor_proto::{ParseDurationError, parse_duration, parse_size};
 use tokio::time::Instant;
 
-use crate::cmd::cert;
 use crate::failure::{Failure, Result};
 use crate::print::{Format, Printer};
-use crate::tls::Settings;
+use crate::tls::{self, Settings};
 use crate::{escape, go};
 
 /// Global flags as given on the command line.
@@ -117,8 +116,8 @@ pub(crate) struct Session {
     pub(crate) command_timeout: Duration,
     /// True if the user has chosen the command timeout, which then applies to every request.
     is_timeout_given: bool,
-    /// See [`Session::patient`].
-    is_patient: bool,
+    /// See [`Session::long_running`].
+    is_long_running: bool,
     /// Flags that a suggested command needs to reach the same cluster.
     connection_flags: Vec<String>,
     dial_timeout: Duration,
@@ -204,7 +203,7 @@ impl Session {
             },
             command_timeout: setting(&flags.command_timeout, "command-timeout", "5s").parse(go::parse_duration)?,
             is_timeout_given: !setting(&flags.command_timeout, "command-timeout", "").text.is_empty(),
-            is_patient: false,
+            is_long_running: false,
             connection_flags: flags.connection_flags(),
             dial_timeout: setting(&flags.dial_timeout, "dial-timeout", "2s").time_limit()?,
             keepalive: (
@@ -218,9 +217,9 @@ impl Session {
                 setting(&flags.max_recv_bytes, "max-recv-bytes", "0").size_limit()?,
             ),
             tls: Settings {
-                cacert: tls_file(&flags.cacert, "cacert", cert::CA_CERTIFICATE),
-                cert: tls_file(&flags.cert, "cert", cert::CERTIFICATE),
-                key: tls_file(&flags.key, "key", cert::KEY),
+                cacert: tls_file(&flags.cacert, "cacert", tls::CA_CERTIFICATE),
+                cert: tls_file(&flags.cert, "cert", tls::CERTIFICATE),
+                key: tls_file(&flags.key, "key", tls::KEY),
                 insecure_transport: setting(&flags.insecure_transport, "insecure-transport", "true").boolean()?,
                 insecure_skip_verify: setting(&flags.insecure_skip_tls_verify, "insecure-skip-tls-verify", "false")
                     .boolean()?,
@@ -228,7 +227,7 @@ impl Session {
             .checked()?,
         };
         if !cert_dir.is_empty() {
-            cert::refuse_directory_of_ca(cert_dir.as_ref())?;
+            tls::refuse_directory_of_ca(cert_dir.as_ref())?;
         }
         if setting(&flags.debug, "debug", "false").boolean()? {
             session.print_settings();
@@ -236,15 +235,15 @@ impl Session {
         Ok(session)
     }
 
-    /// Returns these settings for requests whose work grows with the store. The default timeout then limits only the time
-    /// to reach a server, which may take as long as it answers pings.
-    pub(crate) fn patient(&self) -> Session {
-        Session { is_patient: true, ..self.clone() }
+    /// Returns these settings for requests whose work grows with the store. The default timeout then limits only the
+    /// time to reach a server. The response may take as long as the server responds to pings.
+    pub(crate) fn long_running(&self) -> Session {
+        Session { is_long_running: true, ..self.clone() }
     }
 
-    /// Like [`patient`](Self::patient), for a request that may or may not be of that kind.
-    pub(crate) fn patient_if(&self, is_patient: bool) -> Session {
-        Session { is_patient, ..self.clone() }
+    /// Like [`long_running`](Self::long_running), for a request that may or may not be of that kind.
+    pub(crate) fn long_running_if(&self, is_long_running: bool) -> Session {
+        Session { is_long_running, ..self.clone() }
     }
 
     /// Returns a command line that reaches the same cluster. The `arguments` are quoted for a shell already.
@@ -288,9 +287,9 @@ impl Session {
             .connect_timeout(unless_zero(self.dial_timeout, Duration::MAX))
             .call_timeout(self.command_timeout)
             .keep_alive(self.keepalive.0, unless_zero(self.keepalive.1, DEFAULT_PING_TIMEOUT));
-        builder = match (self.is_patient, self.is_timeout_given) {
+        builder = match (self.is_long_running, self.is_timeout_given) {
             (true, true) => builder.try_timeout(self.command_timeout),
-            (true, false) => builder.wait_for_answers(),
+            (true, false) => builder.wait_for_responses(),
             (false, _) => builder,
         };
         if let Some(tls) = self.tls.of(endpoints) {
@@ -320,8 +319,8 @@ impl Session {
     pub(crate) fn client_reporting_outages(&self) -> Result<stentor_client::Client> {
         let outage = Outage::default();
         let builder = self.builder(self.given_endpoints()?).on_event(move |event| {
-            if let Some(news) = outage.news(event) {
-                eprintln!("{news}; retrying");
+            if let Some(line) = outage.report(event) {
+                eprintln!("{line}; retrying");
             }
         });
         builder.build().map_err(Failure::args)
@@ -383,13 +382,13 @@ impl Session {
         Ok(client)
     }
 
-    /// Connects to the first endpoint that answers. Fails like etcdctl: an unreachable server is a timeout.
+    /// Connects to the first endpoint that responds. Fails like etcdctl: an unreachable server is a timeout.
     pub(crate) async fn connect(&self) -> raw::Result<Client> {
         self.reach(&self.endpoints).await.map_err(as_timeout)
     }
 
     /// Connects, and sends a single request.
-    pub(crate) async fn call<Q: Unary>(&self, request: Q) -> raw::Result<Q::Answer> {
+    pub(crate) async fn call<Q: Unary>(&self, request: Q) -> raw::Result<Q::Response> {
         self.connect().await?.call(request).await
     }
 
@@ -400,14 +399,14 @@ impl Session {
         let mut endpoints = self.endpoints.clone();
         let mut asked = 0;
         loop {
-            let answer = async { self.connect_in_turn(&mut endpoints).await?.call(request.clone()).await };
-            let error = match answer.await {
+            let attempt = async { self.connect_in_turn(&mut endpoints).await?.call(request.clone()).await };
+            let error = match attempt.await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             asked += 1;
-            let passes = error.is_retryable() || matches!(error, Error::DeadlineExceeded);
-            if !passes || asked >= self.endpoints.len() && start.elapsed() >= self.command_timeout {
+            let is_temporary = error.is_retryable() || matches!(error, Error::DeadlineExceeded);
+            if !is_temporary || asked >= self.endpoints.len() && start.elapsed() >= self.command_timeout {
                 return Err(error.into());
             }
             tokio::time::sleep(PAUSE).await;
@@ -442,7 +441,7 @@ impl Session {
 struct Outage(Mutex<HashSet<String>>);
 
 impl Outage {
-    fn news(&self, event: &ClientEvent) -> Option<String> {
+    fn report(&self, event: &ClientEvent) -> Option<String> {
         let mut reported = self.0.lock();
         match event {
             ClientEvent::EndpointDown { endpoint, reason } => {
@@ -511,7 +510,7 @@ mod tests {
         let resumed = ClientEvent::WatchResumed { endpoint, watchers: 1, gap: Duration::ZERO };
         let outage = Outage::default();
         let lines: Vec<_> =
-            [&down, &up, &down, &up, &resumed, &down].into_iter().filter_map(|event| outage.news(event)).collect();
+            [&down, &up, &down, &up, &resumed, &down].into_iter().filter_map(|event| outage.report(event)).collect();
         assert_eq!(lines, ["a:1: no leader"; 2]);
     }
 
@@ -584,12 +583,14 @@ mod tests {
         let settings = |session: Session| format!("{:?}", session.builder(&[]));
         let default = session(Globals::default(), &[]).unwrap();
         assert!(
-            settings(default.patient()).contains("call_timeout: Some(5s), try_timeout: 2s, waits_for_answers: true")
+            settings(default.long_running())
+                .contains("call_timeout: Some(5s), try_timeout: 2s, waits_for_responses: true")
         );
-        assert!(settings(default).contains("waits_for_answers: false"));
+        assert!(settings(default).contains("waits_for_responses: false"));
         let given = session(Globals::default(), &[("ETCDCTL_COMMAND_TIMEOUT", "9s")]).unwrap();
         assert!(
-            settings(given.patient()).contains("call_timeout: Some(9s), try_timeout: 9s, waits_for_answers: false")
+            settings(given.long_running())
+                .contains("call_timeout: Some(9s), try_timeout: 9s, waits_for_responses: false")
         );
     }
 

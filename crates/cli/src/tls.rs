@@ -1,8 +1,16 @@
 //! TLS settings of the global flags.
 
+use std::path::Path;
+
 use stentor_client::Tls;
 
 use crate::failure::{Failure, Result};
+
+// The names of the files in a directory of certificates, which match a Kubernetes TLS secret.
+pub(crate) const CA_CERTIFICATE: &str = "ca.crt";
+pub(crate) const CA_KEY: &str = "ca.key";
+pub(crate) const CERTIFICATE: &str = "tls.crt";
+pub(crate) const KEY: &str = "tls.key";
 
 /// Flag values. Empty ones count as unset.
 #[derive(Clone)]
@@ -40,6 +48,19 @@ impl Settings {
         };
         Some(if self.cert.is_empty() { tls } else { tls.identity_files(&self.cert, &self.key) })
     }
+}
+
+/// Explains the mistake of giving `--cert-dir` the directory of the CA instead of one below it.
+pub(crate) fn refuse_directory_of_ca(dir: &Path) -> Result<()> {
+    if dir.join(CA_KEY).exists() && !dir.join(CERTIFICATE).exists() {
+        let example = dir.join("root");
+        return Err(Failure::args(format!(
+            "--cert-dir: {} is the directory of the CA. Name that of a user, such as {}",
+            dir.display(),
+            example.display()
+        )));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ fn a_lease_survives_the_member_that_renewed_it() {
 }
 
 #[test]
-fn a_lease_survives_when_the_renewing_member_stops_answering() {
+fn a_lease_survives_when_the_renewing_member_stops_responding() {
     check_lease_survives(Mode::Held);
 }
 

@@ -1,4 +1,4 @@
-//! Tests what a new user types: `ls`, `status`, and the remarks on partial answers.
+//! Tests what a new user types: `ls`, `status`, and the remarks on partial responses.
 
 use std::process::Stdio;
 
@@ -60,7 +60,7 @@ fn status_asks_every_member_and_names_those_that_are_down() {
 }
 
 #[test]
-fn a_terminal_is_told_what_an_answer_leaves_out() {
+fn a_terminal_is_told_what_the_output_leaves_out() {
     let servers = two_stentors();
     let server = &servers[0];
     ok(server, "set /app/a 1");

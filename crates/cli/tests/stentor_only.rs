@@ -261,8 +261,8 @@ fn performance_checks_write_report_and_clean_up() {
     let endpoint = server.address();
     let perf = ours(&endpoint, "check perf --duration=2s --auto-compact --auto-defrag");
     let lines: Vec<&str> = perf.out.lines().collect();
-    let verdict = if perf.code == 0 { "PASS" } else { "FAIL" };
-    assert_eq!(lines.last(), Some(&verdict), "{perf:?}");
+    let result = if perf.code == 0 { "PASS" } else { "FAIL" };
+    assert_eq!(lines.last(), Some(&result), "{perf:?}");
     assert!(lines[0].starts_with("Compacting with revision ") && lines.iter().any(|l| l.contains("Throughput")));
     let scale = ours(&endpoint, "check datascale");
     assert_eq!(scale.code, 0, "{scale:?}");

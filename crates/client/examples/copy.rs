@@ -10,11 +10,11 @@ use stentor_client::request::PutAll;
 use stentor_client::{Client, KeyRange, Result, Revision};
 
 /// Time to wait for a server before giving up.
-const PATIENCE: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Copies all keys that `from` sees to `to`. Returns their number and the copied revision.
 pub(crate) async fn run(from: &Client, to: &Client) -> Result<(usize, Revision)> {
-    let (from, to) = (from.with_call_timeout(PATIENCE), to.with_call_timeout(PATIENCE));
+    let (from, to) = (from.with_call_timeout(CALL_TIMEOUT), to.with_call_timeout(CALL_TIMEOUT));
     // Reads page by page, so the data doesn't have to fit into memory.
     let mut pages = from.list(KeyRange::all()).pages();
     let mut copied = 0;

@@ -17,7 +17,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// Error of a call or a watch.
 ///
 /// Use [`kind`](Error::kind) to decide how to react. The message is for humans. If a call has timed out, it says which
-/// endpoints answer, and whether they have a leader.
+/// endpoints respond, and whether they have a leader.
 ///
 /// A cause in this process is the [`source`](std::error::Error::source): the [`std::io::Error`] of a connection or a file,
 /// the error of rustls, a [`DecodeError`](crate::DecodeError), or the error of your own codec or source of credentials.
@@ -52,7 +52,7 @@ struct Inner {
     is_complete: bool,
     from_server: bool,
     /// True if the cause was temporary, but the time for retries ran out.
-    passes: bool,
+    is_temporary: bool,
     endpoint: Option<Endpoint>,
     attempts: u32,
     compact_revision: Option<Revision>,
@@ -103,7 +103,7 @@ pub enum ErrorKind {
     Conflict,
     /// The transaction has more operations than the server allows.
     TooManyOps,
-    /// The request or the answer is larger than one side accepts.
+    /// The request or the response is larger than one side accepts.
     TooLarge,
     /// The store is out of space and takes no writes.
     NoSpace,
@@ -116,7 +116,7 @@ pub enum ErrorKind {
     Tls,
     /// The deadline passed. Nothing was changed.
     DeadlineExceeded,
-    /// The outcome of a write is unknown: it was sent, but no answer arrived.
+    /// The outcome of a write is unknown: it was sent, but no response arrived.
     Ambiguous,
     /// The cluster found that its members' data differs.
     Corrupt,
@@ -154,7 +154,7 @@ impl Error {
             findings: None,
             is_complete: false,
             from_server: false,
-            passes: false,
+            is_temporary: false,
             endpoint: None,
             attempts: 0,
             compact_revision: None,
@@ -232,7 +232,7 @@ impl Error {
         self.0.compact_revision
     }
 
-    /// Returns the id of the cluster that answers now, for [`HistoryReset`](ErrorKind::HistoryReset). `None` if it is
+    /// Returns the id of the cluster that responds now, for [`HistoryReset`](ErrorKind::HistoryReset). `None` if it is
     /// unknown.
     pub fn cluster_id(&self) -> Option<u64> {
         self.0.cluster_id
@@ -267,7 +267,7 @@ impl Error {
     /// Like [`is_retryable`](Self::is_retryable), but also true if an operator may fix the cause while the client runs.
     /// Watches keep waiting in that case.
     pub(crate) fn is_recoverable(&self) -> bool {
-        self.0.passes || self.is_retryable() || self.0.kind == ErrorKind::Tls
+        self.0.is_temporary || self.is_retryable() || self.0.kind == ErrorKind::Tls
     }
 
     /// Returns whether retrying in the background is pointless. A denied permission may still be granted, and the
@@ -305,7 +305,7 @@ impl Error {
             Fault::TooLarge(_) => local(ErrorKind::TooLarge),
             Fault::Protocol(_) => local(ErrorKind::Protocol),
         };
-        error.0.passes = matches!(fault.reaction(), Reaction::RetryElsewhere(_) | Reaction::RetryLater);
+        error.0.is_temporary = matches!(fault.reaction(), Reaction::RetryElsewhere(_) | Reaction::RetryLater);
         error
     }
 
@@ -321,15 +321,15 @@ impl Error {
     }
 
     /// Marks the cause as temporary.
-    pub(crate) fn passing(mut self) -> Error {
-        self.0.passes = true;
+    pub(crate) fn temporary(mut self) -> Error {
+        self.0.is_temporary = true;
         self
     }
 
     pub(crate) fn ambiguous(mut self) -> Error {
         self.0.detail.get_or_insert_with(|| "the deadline passed".into());
         self.0.kind = ErrorKind::Ambiguous;
-        self.0.passes = false;
+        self.0.is_temporary = false;
         self
     }
 }

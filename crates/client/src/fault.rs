@@ -79,17 +79,17 @@ pub enum Fault {
         /// Description of the failure.
         reason: Reason,
     },
-    /// The answer came from another cluster than the earlier ones.
+    /// The response came from another cluster than the earlier ones.
     #[error("{endpoint} belongs to cluster {cluster:x}, but this client uses cluster {own:x}: check the endpoints")]
     OtherCluster {
         /// The endpoint called.
         endpoint: String,
-        /// Id of the cluster that answered.
+        /// Id of the cluster that responded.
         cluster: u64,
         /// Id of the client's cluster.
         own: u64,
     },
-    /// The client's cluster is gone, and it doesn't accept the one that answers instead. Nothing was sent.
+    /// The client's cluster is gone, and it doesn't accept the one that responds instead. Nothing was sent.
     #[error("{0}")]
     Replaced(Reason),
     /// The runtime that owns the client has shut down. Nothing was sent.
@@ -125,18 +125,18 @@ pub(crate) enum Reaction {
 /// Reason why an endpoint is not used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum EndpointProblem {
-    /// No connection, or no answer in time.
+    /// No connection, or no response in time.
     Unreachable(Reason),
     /// The client or the server doesn't trust the certificate of the other side.
     Untrusted(Reason),
-    /// The endpoint answers that it can't serve: no leader, a learner, shutting down, or another cluster.
+    /// The endpoint reports that it can't serve: no leader, a learner, shutting down, or another cluster.
     Unfit(Reason),
     /// The client's cluster is gone, and it doesn't accept the one at this endpoint.
     Replaced(Reason),
 }
 
 impl EndpointProblem {
-    /// Classifies a failure to open a connection, or a new connection that doesn't answer.
+    /// Classifies a failure to open a connection, or a new connection that doesn't respond.
     pub(crate) fn of_opening(fault: &Fault) -> EndpointProblem {
         match fault {
             Fault::Tls { .. } => EndpointProblem::Untrusted(fault.reason()),
@@ -186,7 +186,7 @@ impl Fault {
             ),
             // An unknown error can mean anything, but an unknown call was not executed.
             Fault::Server { code, .. } => *code != UNIMPLEMENTED,
-            // If the answer was too large, the write may have been applied.
+            // If the response was too large, the write may have been applied.
             Fault::TooLarge(text) => !text.contains(REQUEST_TOO_LARGE),
             Fault::NoEndpoint
             | Fault::InvalidEndpoint(_)
@@ -346,7 +346,7 @@ const TOO_LARGE: [&str; 3] =
     ["decoded message length too large", "encoded message length too large", "larger than max"];
 
 /// Message with which etcd and Stentor refuse a request above the size limit before reading it. Their own clients, and
-/// etcd's proxies, accept answers of any size.
+/// etcd's proxies, accept responses of any size.
 const REQUEST_TOO_LARGE: &str = "grpc: received message larger than max";
 
 /// Message of the gRPC library for an HTTP status without a gRPC status.
@@ -388,16 +388,16 @@ mod tests {
     /// Message of the gRPC library for a stream that ended without a status.
     const NO_STATUS: &str = "protocol error: missing grpc-status trailer, stream was terminated without a final status";
 
-    fn judge(status: &Status) -> Fault {
+    fn classify(status: &Status) -> Fault {
         Fault::from_status(status, "e:1")
     }
 
     #[test]
     fn every_etcd_error_is_recognized_by_its_message() {
         for &error in EtcdError::ALL {
-            assert!(matches!(judge(&Status::from(error)), Fault::Etcd(found) if found == error));
+            assert!(matches!(classify(&Status::from(error)), Fault::Etcd(found) if found == error));
             // etcd sends some errors with a different code than its error table says.
-            assert!(matches!(judge(&Status::unknown(error.text())), Fault::Etcd(found) if found == error));
+            assert!(matches!(classify(&Status::unknown(error.text())), Fault::Etcd(found) if found == error));
         }
     }
 
@@ -405,30 +405,30 @@ mod tests {
     fn status_codes_alone_are_not_interpreted_as_etcd_errors() {
         // OutOfRange is the code of Compacted, and also the code of the gRPC library for a message above the size
         // limit.
-        let error = judge(&Status::out_of_range("Error, decoded message length too large: found 9 bytes"));
+        let error = classify(&Status::out_of_range("Error, decoded message length too large: found 9 bytes"));
         assert!(matches!(error, Fault::TooLarge(_)), "{error:?}");
         // ResourceExhausted is the code of NoSpace, and also the code of Go's gRPC library for a message above the size
         // limit.
-        let error = judge(&Status::resource_exhausted("grpc: trying to send message larger than max (9 vs. 4)"));
+        let error = classify(&Status::resource_exhausted("grpc: trying to send message larger than max (9 vs. 4)"));
         assert!(matches!(error, Fault::TooLarge(_)) && error.may_have_applied(), "{error:?}");
-        let error = judge(&Status::resource_exhausted("grpc: received message larger than max (9 vs. 4)"));
+        let error = classify(&Status::resource_exhausted("grpc: received message larger than max (9 vs. 4)"));
         assert!(matches!(error, Fault::TooLarge(_)) && !error.may_have_applied(), "it was not read: {error:?}");
-        assert!(matches!(judge(&Status::out_of_range("else")), Fault::Server { code: 11, .. }));
+        assert!(matches!(classify(&Status::out_of_range("else")), Fault::Server { code: 11, .. }));
         let calm = Status::resource_exhausted("h2 protocol error: http2 error");
-        assert!(matches!(judge(&calm), Fault::Connection { .. }));
+        assert!(matches!(classify(&calm), Fault::Connection { .. }));
     }
 
     #[test]
-    fn local_failures_are_distinguished_from_server_answers() {
+    fn local_failures_are_distinguished_from_server_responses() {
         // The message equals one of etcd's, but the status has a source, so it was created in this process.
         let io = std::io::Error::other("etcdserver: no leader");
-        let error = judge(&Status::from_error(Box::new(io)));
+        let error = classify(&Status::from_error(Box::new(io)));
         assert!(
             matches!(&error, Fault::Connection { reason, .. } if reason.as_str() == "etcdserver: no leader"),
             "{error:?}"
         );
         assert!(error.is_retryable() && error.may_have_applied());
-        assert!(matches!(judge(&Status::from_error(Box::new(tonic::TimeoutExpired(())))), Fault::DeadlineExceeded));
+        assert!(matches!(classify(&Status::from_error(Box::new(tonic::TimeoutExpired(())))), Fault::DeadlineExceeded));
     }
 
     #[test]
@@ -485,7 +485,7 @@ mod tests {
                 E::AuthOldRevision => (Read::Outdated, false),
                 _ => (Read::Final, false),
             };
-            let fault = judge(&Status::from(error));
+            let fault = classify(&Status::from(error));
             assert_eq!((read(&fault), fault.may_have_applied()), due, "{error:?}");
         }
         let made_here = Status::from_error(Box::new(std::io::Error::other("reset")));
@@ -495,19 +495,19 @@ mod tests {
             (Fault::Credentials { reason: reason.clone() }, Read::Elsewhere, false),
             (Fault::Tls { endpoint: endpoint.clone(), reason: reason.clone() }, Read::ElsewhereAndAgainstIt, false),
             (Fault::Unreachable { endpoint, reason }, Read::ElsewhereAndAgainstIt, false),
-            (judge(&Status::unknown(format!("{NOT_READY}: transport error"))), Read::ElsewhereAndAgainstIt, false),
-            (judge(&made_here), Read::ElsewhereAndAgainstIt, true),
+            (classify(&Status::unknown(format!("{NOT_READY}: transport error"))), Read::ElsewhereAndAgainstIt, false),
+            (classify(&made_here), Read::ElsewhereAndAgainstIt, true),
             (Fault::DeadlineExceeded, Read::ElsewhereAndAgainstIt, true),
-            (judge(&Status::unknown(NO_STATUS)), Read::ElsewhereAndAgainstIt, true),
-            (judge(&Status::internal("Unexpected EOF decoding stream.")), Read::ElsewhereAndAgainstIt, true),
-            (judge(&Status::unavailable("upstream connect error")), Read::ElsewhereAndAgainstIt, true),
-            (judge(&Status::unknown(format!("{HTTP_FAILURE}00"))), Read::ElsewhereAndAgainstIt, true),
-            (judge(&Status::internal("stream error")), Read::Elsewhere, true),
-            (judge(&Status::unimplemented("unknown service")), Read::Final, false),
-            (judge(&Status::resource_exhausted("message larger than max")), Read::Final, true),
-            (judge(&Status::permission_denied("by a proxy")), Read::Final, true),
-            (judge(&Status::unknown("anything")), Read::Final, true),
-            (judge(&Status::unknown("raft proposal dropped")), Read::Elsewhere, false),
+            (classify(&Status::unknown(NO_STATUS)), Read::ElsewhereAndAgainstIt, true),
+            (classify(&Status::internal("Unexpected EOF decoding stream.")), Read::ElsewhereAndAgainstIt, true),
+            (classify(&Status::unavailable("upstream connect error")), Read::ElsewhereAndAgainstIt, true),
+            (classify(&Status::unknown(format!("{HTTP_FAILURE}00"))), Read::ElsewhereAndAgainstIt, true),
+            (classify(&Status::internal("stream error")), Read::Elsewhere, true),
+            (classify(&Status::unimplemented("unknown service")), Read::Final, false),
+            (classify(&Status::resource_exhausted("message larger than max")), Read::Final, true),
+            (classify(&Status::permission_denied("by a proxy")), Read::Final, true),
+            (classify(&Status::unknown("anything")), Read::Final, true),
+            (classify(&Status::unknown("raft proposal dropped")), Read::Elsewhere, false),
         ];
         for (fault, due, may_have_applied) in rows {
             assert_eq!((read(&fault), fault.may_have_applied()), (due, may_have_applied), "{fault:?}");

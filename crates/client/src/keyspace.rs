@@ -7,7 +7,7 @@ pub(crate) use stentor_proto::kv::{Namespace, revision};
 
 use crate::{Error, Result};
 
-/// Id of the cluster that has answered so far. Unknown until the first answer, and if its servers don't report it.
+/// Id of the cluster that has responded so far. Unknown until the first response, and if its servers don't report it.
 /// Revisions of different clusters can't be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KnownCluster(u64);
@@ -18,7 +18,7 @@ impl KnownCluster {
         KnownCluster(id)
     }
 
-    /// Checks that an answer comes from the same cluster as the previous ones, by the cluster id in its header.
+    /// Checks that a response comes from the same cluster as the previous ones, by the cluster id in its header.
     pub(crate) fn check(&mut self, id: u64) -> Result<()> {
         if id == 0 || self.0 == id {
             return Ok(());
@@ -27,7 +27,7 @@ impl KnownCluster {
             self.0 = id;
             return Ok(());
         }
-        let text = format!("cluster {id:x} answers instead of {:x}", self.0);
+        let text = format!("cluster {id:x} responds instead of {:x}", self.0);
         Err(Error::history_reset(id, text))
     }
 

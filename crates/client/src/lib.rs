@@ -69,8 +69,8 @@
 //!
 //! **What happens when a server restarts or fails?** The client continues with another one, or waits and reconnects.
 //! Watches and [reflectors](Reflector) resume without missing or repeating a change. Reads are retried until the call
-//! timeout (5 s by default), and so are writes that certainly had no effect. If a write was sent and no answer arrived,
-//! it returns [`Ambiguous`](ErrorKind::Ambiguous).
+//! timeout (5 s by default), and so are writes that certainly had no effect. If a write was sent and no response
+//! arrived, it returns [`Ambiguous`](ErrorKind::Ambiguous).
 //!
 //! **How long an outage does a lock survive?** Two thirds of its TTL, minus the time to reconnect: the last renewal may be
 //! a third of the TTL old. Reconnecting takes up to the [longest pause](Backoff::longest), 1 s, plus the
@@ -181,6 +181,7 @@
 // | `typed` | collections of typed values |
 // | `coordination` | locks, elections and registrations |
 // | `controller` | runs a function for each key whenever it changes |
+// | `discovery` | channels of tonic to registered instances |
 // | `raw` | messages of the protocol over a single connection |
 
 #[cfg(feature = "admin")]

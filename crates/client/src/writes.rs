@@ -1,4 +1,4 @@
-//! Records the writes that a future makes, so that a controller can tell its own from those of others.
+//! Records the writes that a future makes, so that a controller can recognize its own writes.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ impl Client {
         WriteId { client: Arc::as_ptr(&self.shared_core).addr(), revision }
     }
 
-    /// Records a call that has created a revision. One that changed nothing must not be recorded, since its response has
-    /// the revision of somebody else's write.
+    /// Records a call that has created a revision. A call that changed nothing must not be recorded, since its response
+    /// has the revision of another client's write.
     pub(crate) fn record_write(&self, revision: Revision, keys: impl Into<Vec<Bytes>>) {
         WRITES
             .try_with(|writes| writes.borrow_mut().push(Write { id: self.write_id(revision), keys: keys.into() }))

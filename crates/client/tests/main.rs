@@ -2,7 +2,20 @@
 //! server.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+/// Makes a test of each case in [`common`], with a member in this process.
+macro_rules! common_tests {
+    ($($name:ident $(since $oldest:literal)?),* $(,)?) => {
+        mod in_process {$(
+            #[tokio::test(start_paused = true)]
+            async fn $name() -> anyhow::Result<()> {
+                super::$name(crate::harness::fixture(&[]).await).await
+            }
+        )*}
+    };
+}
+
 mod cancel;
+mod common;
 mod coordination;
 mod follow;
 mod harness;

@@ -3,7 +3,7 @@
 use divan::counter::ItemsCount;
 use divan::{AllocProfiler, Bencher, black_box};
 use stentor_mvcc::ChangeId;
-use stentor_mvcc::key_index::KeyIndex;
+use stentor_mvcc::internal::key_index::KeyIndex;
 use stentor_proto::{KeyInterval, Revision};
 
 #[global_allocator]

@@ -5,27 +5,12 @@ use std::{panic, thread};
 
 use bytes::Bytes;
 use rpds::{HashTrieMapSync, RedBlackTreeSetSync};
+use stentor_proto::kv::LeaseId;
 
 use crate::{Error, ProgressLog};
 
 /// Number of keys from which a second thread is worthwhile, and between two checks whether to stop.
 const MANY_KEYS: usize = 5_000;
-
-/// Id of a lease: any number except 0. To this crate it is only an attribute of keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LeaseId(i64);
-
-impl LeaseId {
-    /// Creates an id. Returns `None` for 0, which means "no lease".
-    pub fn new(id: i64) -> Option<LeaseId> {
-        (id != 0).then_some(LeaseId(id))
-    }
-
-    /// Returns the id as a number, as used by the protocol.
-    pub fn get(self) -> i64 {
-        self.0
-    }
-}
 
 /// The keys attached to one lease.
 pub(crate) type LeaseKeys = RedBlackTreeSetSync<Bytes>;
@@ -123,7 +108,8 @@ impl Attachments {
         if let Some(lease) = from {
             self.by_key.remove_mut(key);
             let keys = self.by_lease.get_mut(&lease);
-            let keys = keys.ok_or_else(|| Error::bug(format!("lease {} of an attached key has no keys", lease.0)))?;
+            let keys =
+                keys.ok_or_else(|| Error::bug(format!("lease {} of an attached key has no keys", lease.get())))?;
             keys.remove_mut(key);
             if keys.is_empty() {
                 self.by_lease.remove_mut(&lease);
@@ -148,10 +134,14 @@ impl Attachments {
 mod tests {
     use super::*;
 
+    fn lease_id(id: i64) -> LeaseId {
+        LeaseId::new(id).unwrap()
+    }
+
     #[test]
     fn keys_are_attached_to_their_last_lease_only() {
-        let one = LeaseId(1);
-        let two = LeaseId(-2);
+        let one = lease_id(1);
+        let two = lease_id(-2);
         let mut attachments = Attachments::default();
         attachments.attach(b"k", Some(one)).unwrap();
         attachments.attach(b"k", Some(two)).unwrap();
@@ -166,12 +156,12 @@ mod tests {
 
     #[test]
     fn many_keys_are_attached_at_once_unless_that_is_stopped() {
-        let attached: Vec<_> = (0..6_000).map(|n| (LeaseId(1 + n / 2_500), Bytes::from(format!("{n:04}")))).collect();
+        let attached: Vec<_> = (0..6_000).map(|n| (lease_id(1 + n / 2_500), Bytes::from(format!("{n:04}")))).collect();
         let attachments = Attachments::of(&attached, &|| Ok(())).unwrap();
         assert!(attached.iter().all(|(lease, key)| attachments.lease_of(key) == Some(*lease)));
-        let by_lease = (1..=3).flat_map(|lease| attachments.keys_of(LeaseId(lease)));
+        let by_lease = (1..=3).flat_map(|lease| attachments.keys_of(lease_id(lease)));
         assert!(by_lease.eq(attached.iter().map(|(_, key)| key)));
-        assert_eq!([1, 2, 3].map(|lease| attachments.count_of(LeaseId(lease))), [2_500, 2_500, 1_000]);
+        assert_eq!([1, 2, 3].map(|lease| attachments.count_of(lease_id(lease))), [2_500, 2_500, 1_000]);
         assert!(Attachments::of(&attached, &|| Err(stentor_proto::EtcdError::Stopped.into())).is_err());
     }
 
@@ -181,8 +171,8 @@ mod tests {
     fn attached_keys_do_not_keep_their_request_in_memory() {
         let request = Bytes::from(vec![b'k'; 1_000_000]);
         let mut attachments = Attachments::default();
-        attachments.attach(&request.slice(..10), Some(LeaseId(1))).unwrap();
+        attachments.attach(&request.slice(..10), Some(lease_id(1))).unwrap();
         assert!(request.is_unique());
-        assert_eq!(attachments.lease_of(b"kkkkkkkkkk"), Some(LeaseId(1)));
+        assert_eq!(attachments.lease_of(b"kkkkkkkkkk"), Some(lease_id(1)));
     }
 }

@@ -47,10 +47,7 @@ impl Sums {
 impl View {
     /// Returns the sum over all changes of keys up to a revision, which tells histories with the same revisions apart.
     /// Reads the later changes, so `revision` must not precede [`View::complete_from`].
-    ///
-    /// # Errors
-    /// Returns an error if the storage engine fails.
-    pub fn history_sum(&self, revision: Revision) -> Result<u64, Error> {
+    pub(crate) fn history_sum(&self, revision: Revision) -> Result<u64, Error> {
         let mut later = Sums::default();
         if revision < self.revision() {
             for record in self.records_between(revision.next().into(), self.revision().next().into())? {

@@ -15,12 +15,21 @@
 //! To this crate, a lease is only a number attached to keys. Applications can keep their own data in the same store,
 //! such as a table of leases, and change it in the same atomic batches: see [`Extension`] and [`Store::write`].
 //!
+//! | I want to | use |
+//! |---|---|
+//! | open a store, write and compact | [`Store`], on an [`engine`] |
+//! | read keys or changes at one revision | [`View`] |
+//! | be told of each commit | [`Observer`] |
+//! | apply the entries of a replicated log | [`check`], then [`Store::write`] and [`Group`] |
+//! | compare replicas, or find damage | [`View::checksum`], [`View::hash`], [`Scrub`] |
+//! | back up and restore | [`snapshot`] |
+//! | read the past by time, or see what fills the store | [`history`] |
+//!
 //! ```
-//! use stentor_mvcc::{Store, engine::memory};
-//! use stentor_proto::Revision;
+//! use stentor_mvcc::{Revision, Store, engine::memory::MemoryEngine};
 //! use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
 //!
-//! let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+//! let store = Store::open(MemoryEngine::default(), Default::default())?;
 //! for value in ["world1", "world2"] {
 //!     store.put(PutRequest { key: "hello".into(), value: value.into(), ..Default::default() })?;
 //! }
@@ -37,7 +46,7 @@
 
 pub mod engine; // Ordered bytes in RocksDB or in memory.
 pub mod history; // The changes in order, on disk.
-pub mod key_index; // The changes of each key, in memory.
+mod key_index; // The changes of each key, in memory.
 
 mod discarded; // What compaction has removed.
 mod read; // Views and ranges.
@@ -46,42 +55,44 @@ mod write; // Groups of writes and transactions.
 pub mod snapshot; // The whole store as a stream.
 mod store; // Opening, commits and compaction.
 
+#[doc(hidden)]
+pub mod internal; // What only Stentor's own crates use.
+
 mod attachments;
 mod checksum;
 mod error;
 mod extension;
-pub mod failpoints;
+mod failpoints;
 mod meta;
 mod progress_log;
 #[cfg(feature = "rocksdb")]
 mod salvage;
 mod scrub;
-pub mod work;
+mod work;
 
-pub use attachments::{Attachments, LeaseId};
+pub use attachments::Attachments;
 pub use discarded::Coverage;
 pub use error::Error;
 pub use extension::{Extension, Published};
 pub use history::change::ChangeId;
 pub use history::record::{ChangeKind, Record, RecordError};
 pub use meta::is_own as is_own_record;
-pub use progress_log::ProgressLog;
-pub use read::encoder::{Encoder, FirstPairs};
 pub use read::hash::{Hashed, KvHash};
 pub use read::range::RangeResult;
 pub use read::view::View;
-#[cfg(feature = "rocksdb")]
-pub use salvage::{Losses, salvage};
 pub use scrub::{Scrub, verify};
-pub use stentor_proto::LogPosition;
-pub use store::compaction::{CompactionStep, Lead};
-pub use store::observer::{Commit, LeftOut, Observer};
+pub use stentor_proto::kv::LeaseId;
+pub use stentor_proto::{LogPosition, Revision};
+pub use store::Store;
+pub use store::compaction::CompactionStep;
+pub use store::observer::{Commit, Observer};
 pub use store::options::Options;
 pub use store::upkeep::applied_position;
-pub use store::{AnswerGuard, Store};
+pub use write::check;
 pub use write::deferred::Deferred;
 pub use write::group::{Group, Responses};
-pub use write::{check, txn};
+
+use progress_log::ProgressLog;
 
 /// Runs the example of the README as a test.
 #[cfg(doctest)]

@@ -9,7 +9,7 @@ use tracing::info;
 /// it.
 ///
 /// ```
-/// let progress = stentor_mvcc::ProgressLog::new("copying the store", "bytes", 3 << 20);
+/// let progress = stentor_mvcc::internal::ProgressLog::new("copying the store", "bytes", 3 << 20);
 /// for _ in 0..3 {
 ///     progress.add(1 << 20);
 /// }
@@ -53,7 +53,7 @@ impl ProgressLog {
 
         let (running, ended) = mpsc::channel::<()>();
         let begun = Instant::now();
-        // The thread ends with the operation. Without it, only the lines are missing.
+        // The thread ends with the operation. If it can't be started, only the log lines are lost.
         let _ = std::thread::Builder::new().name("progress".to_owned()).spawn(move || {
             while ended.recv_timeout(Self::INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 info!(elapsed_s = begun.elapsed().as_secs(), "still {what}");

@@ -148,7 +148,7 @@ impl Survey {
                     self.losses.changes.insert(change.id, key());
                 }
             }
-            // A change that only history has was compacted, and is back since the engine has lost its deletion.
+            // A change that is only in history was compacted. It has reappeared because the engine lost its deletion.
             let is_revived =
                 newest.id.revision <= self.indexed && self.has(newest.id) && item.changes.get(1) != Some(&newest);
             if newest.tombstone || is_revived {

@@ -92,14 +92,15 @@ mod tests {
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader};
 
     use super::*;
-    use crate::engine::memory::{Disk, MemoryEngine};
+    use crate::engine::memory::MemoryEngine;
+    use crate::internal::Encoder;
     use crate::{Error, Store};
 
     const KEYS: u64 = 2_000;
 
     /// Returns a store whose keys were all deleted, and a request for them before that.
     fn emptied() -> (Store, RangeRequest) {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
         for n in 0..KEYS {
             store.put(PutRequest { key: format!("k{n}").into(), ..Default::default() }).unwrap();
         }
@@ -126,7 +127,7 @@ mod tests {
         let sort_order = SortOrder::Descend.into();
         let sorted = RangeRequest { sort_target, sort_order, ..old.clone() };
         for request in [old, sorted] {
-            let read = || store.view().encode_range(&request, &ResponseHeader::default())?.into_vec();
+            let read = || Encoder::range(&store.view(), &request, &ResponseHeader::default())?.into_vec();
             for most in [1_000, 200_000] {
                 let (result, work) = measure(|| within(most, read));
                 assert!(matches!(result, Err(Error::Refused(EtcdError::Canceled))) && work < most + 50_000, "{work}");

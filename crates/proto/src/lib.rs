@@ -39,7 +39,7 @@ pub mod snapshot;
 #[doc(hidden)]
 pub mod tls;
 
-// Needed by layers that have only this crate in common.
+// Shared by layers that have only this crate in common.
 mod debug;
 #[cfg(feature = "internal")]
 #[doc(hidden)]

@@ -22,7 +22,7 @@ pub fn is_of_etcd(data_dir: &Path) -> io::Result<bool> {
     if bytes >= PAGE_BYTES {
         return Ok(true);
     }
-    // Beside Stentor's own file, a damaged placeholder is no reason to stay down.
+    // If Stentor's member file exists, the directory is Stentor's even though the placeholder is damaged.
     if data_dir.join(MEMBER_FILE).try_exists()? || !data_dir.join("member").try_exists()? {
         return Ok(false);
     }
@@ -39,7 +39,7 @@ pub fn create(data_dir: &Path) -> io::Result<()> {
     durable::replace(&data_dir.join(DATABASE), NOTE.as_bytes(), 0o600)
 }
 
-/// Also shows that the member needs no flags to find its cluster. RKE2 leaves them out from then on.
+/// Like [`create`], and also creates `member/wal`. RKE2 then omits the flags with which a new member finds its cluster.
 pub fn complete(data_dir: &Path) -> io::Result<()> {
     create(data_dir)?;
     create_directory(data_dir, "member/wal")

@@ -1,21 +1,30 @@
-//! Verifies certificates as etcd and its clients do. Shared by the client and the connections between members.
+//! The verifier of certificates for all TLS connections: of clients, between members, and to PostgreSQL.
+//!
+//! It checks the chain, the server's name, any further requirements, and the signature of the handshake, in that
+//! order. A [`Policy`] states where a kind of connection deviates from the rules of etcd.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme};
+use rustls::client::{VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
+};
 
 /// The certificates that one side of a connection trusts.
 #[derive(Clone, Debug)]
 pub struct Trust {
     /// Authorities whose signatures are accepted.
     pub roots: RootCertStore,
-    /// Certificates that are accepted regardless of their issuer.
+    /// The listed certificates, which [`Policy::check_chain`] may accept regardless of their issuer.
     pub certificates: Vec<CertificateDer<'static>>,
+    /// Revocation lists. If there are any, they must cover every certificate of a chain below its root.
+    pub crls: Vec<CertificateRevocationListDer<'static>>,
 }
 
 impl Trust {
@@ -28,79 +37,210 @@ impl Trust {
         for certificate in &certificates {
             roots.add(certificate.clone())?;
         }
-        Ok(Trust { roots, certificates })
-    }
-
-    /// Overrules webpki's refusal of a chain if the certificate itself is trusted. Go accepts it regardless of its
-    /// issuer, and even if it is a CA certificate: `openssl req -x509` creates those, and operators use them for
-    /// servers. That is safe, since the owner of its key can issue any other certificate.
-    ///
-    /// # Errors
-    /// Returns any other refusal. webpki checks the validity period first, so an expired certificate is still refused.
-    pub fn overrule(&self, refusal: Error, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        let concerns_issuer = matches!(refusal, Error::InvalidCertificate(CertificateError::UnknownIssuer))
-            || cause(&refusal) == Some(&webpki::Error::CaUsedAsEndEntity);
-        if concerns_issuer && self.certificates.contains(certificate) { Ok(()) } else { Err(refusal) }
+        Ok(Trust { roots, certificates, crls: Vec::new() })
     }
 }
 
+/// What the verifier has found out about the chain of a certificate.
+#[derive(Debug)]
+pub struct Chain {
+    /// The result of webpki's search for a path to a trusted root.
+    pub verified: Result<(), Error>,
+    /// True if the certificate itself is one of [`Trust::certificates`].
+    pub is_listed: bool,
+}
+
+/// The rules in which kinds of connections differ. The defaults are those of etcd and its clients.
+pub trait Policy: Debug + Send + Sync + 'static {
+    /// Decides whether the issuer of a certificate is trusted.
+    ///
+    /// Go accepts a listed certificate regardless of its issuer, and even if it is a CA certificate: `openssl req
+    /// -x509` creates those, and operators use them for servers. That is safe, since the owner of its key can issue any
+    /// other certificate. webpki checks the validity period first, so an expired certificate is still refused.
+    ///
+    /// # Errors
+    /// Returns the reason for refusing the certificate.
+    fn check_chain(&self, _certificate: &CertificateDer<'_>, chain: Chain) -> Result<(), Error> {
+        chain.verified.or_else(|refusal| {
+            let concerns_issuer = matches!(refusal, Error::InvalidCertificate(CertificateError::UnknownIssuer))
+                || cause(&refusal) == Some(&webpki::Error::CaUsedAsEndEntity);
+            if concerns_issuer && chain.is_listed { Ok(()) } else { Err(refusal) }
+        })
+    }
+
+    /// Returns whether a server may use this name even if its certificate has no such alternative name.
+    fn waives_name(&self, _certificate: &CertificateDer<'_>, _name: &ServerName<'_>) -> bool {
+        false
+    }
+
+    /// Checks further requirements, after the chain and the name were accepted.
+    ///
+    /// # Errors
+    /// Returns the reason for refusing the certificate.
+    fn check_requirements(
+        &self,
+        _certificate: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _now: UnixTime,
+    ) -> Result<(), CertificateError> {
+        Ok(())
+    }
+
+    /// Extracts the key that must have signed the handshake. `None` leaves that to webpki, which reads only
+    /// certificates of X.509 version 3.
+    ///
+    /// # Errors
+    /// Fails if the certificate can't be parsed.
+    fn public_key<'a>(
+        &self,
+        _certificate: &'a CertificateDer<'_>,
+    ) -> Result<Option<SubjectPublicKeyInfoDer<'a>>, CertificateError> {
+        Ok(None)
+    }
+}
+
+/// The rules of etcd's clients, without further requirements.
+#[derive(Debug)]
+pub struct EtcdPolicy;
+
+impl Policy for EtcdPolicy {}
+
+/// Returns a verifier for the certificates of servers.
+///
+/// Without `trust` it accepts every server, including an attacker on the network. A server must still prove that it
+/// has the key of its certificate.
+///
+/// # Errors
+/// Fails if `trust` has no roots, or an invalid revocation list.
+pub fn server_verifier(
+    trust: Option<Trust>,
+    policy: impl Policy,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
+    let Some(Trust { roots, certificates, crls }) = trust else {
+        return Ok(Verifier::new(None::<Arc<WebPkiServerVerifier>>, Vec::new(), policy, provider));
+    };
+    let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).with_crls(crls).build()?;
+    Ok(Verifier::new(Some(chains), certificates, policy, provider))
+}
+
+/// Returns a verifier that requires a certificate from every client.
+///
+/// # Errors
+/// Fails if `trust` has no roots, or an invalid revocation list.
+pub fn client_verifier(
+    trust: Trust,
+    policy: impl Policy,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
+    let Trust { roots, certificates, crls } = trust;
+    let chains = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).with_crls(crls).build()?;
+    Ok(Verifier::new(chains, certificates, policy, provider))
+}
+
+/// Returns whether a certificate was refused because it has X.509 version 1.
+pub fn is_version_1(refusal: &Error) -> bool {
+    cause(refusal) == Some(&webpki::Error::UnsupportedCertVersion)
+}
+
 /// Returns the error of webpki for which rustls has no variant.
-pub fn cause(refusal: &Error) -> Option<&webpki::Error> {
+fn cause(refusal: &Error) -> Option<&webpki::Error> {
     match refusal {
         Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => cause.downcast_ref(),
         _ => None,
     }
 }
 
-/// Requirements for certificates beyond a valid chain.
-pub trait Requirements: Debug + Send + Sync {
-    /// Checks a certificate with a verified chain, and the intermediate certificates.
-    ///
-    /// # Errors
-    /// Returns the reason for refusing it.
+/// Applies a policy to the results of `C`, which is the verifier of rustls for either servers or clients.
+#[derive(Debug)]
+struct Verifier<C> {
+    chains: C,
+    listed: Vec<CertificateDer<'static>>,
+    policy: Box<dyn Policy>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl<C> Verifier<C> {
+    fn new(
+        chains: C,
+        listed: Vec<CertificateDer<'static>>,
+        policy: impl Policy,
+        provider: &CryptoProvider,
+    ) -> Arc<Self> {
+        let algorithms = provider.signature_verification_algorithms;
+        Arc::new(Verifier { chains, listed, policy: Box::new(policy), algorithms })
+    }
+
+    /// Decides on a certificate whose chain webpki has `verified`. Only servers have a `name`.
     fn check(
         &self,
         certificate: &CertificateDer<'_>,
-        further: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
+        verified: Result<(), Error>,
+        name: Option<&ServerName<'_>>,
         now: UnixTime,
-    ) -> Result<(), CertificateError>;
+    ) -> Result<(), Error> {
+        let is_listed = self.listed.contains(certificate);
+        self.policy.check_chain(certificate, Chain { verified, is_listed })?;
+        if let Some(name) = name
+            && !self.policy.waives_name(certificate, name)
+        {
+            verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+        }
+        Ok(self.policy.check_requirements(certificate, intermediates, now)?)
+    }
+
+    fn check_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let Some(key) = self.policy.public_key(certificate)? else {
+            return crypto::verify_tls12_signature(message, certificate, signed, &self.algorithms);
+        };
+        // rustls verifies with a bare key only for TLS 1.3.
+        let key = webpki::RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
+        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        let mut algorithms = of_scheme.flat_map(|(_, algorithms)| *algorithms);
+        if algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
+        }
+    }
+
+    fn check_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        match self.policy.public_key(certificate)? {
+            Some(key) => crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms),
+            None => crypto::verify_tls13_signature(message, certificate, signed, &self.algorithms),
+        }
+    }
 }
 
-/// The servers that a [`ServerVerifier`] accepts.
-#[derive(Debug)]
-pub enum Servers {
-    /// Those with a trusted certificate for their name, which meets the requirements if there are any.
-    Trusted(Trust, Option<Box<dyn Requirements>>),
-    /// All, including an attacker on the network. A server must still prove that it has the key of its certificate.
-    Any,
-}
-
-/// Verifies the certificates of servers.
-#[derive(Debug)]
-pub struct ServerVerifier {
-    /// The accepted servers.
-    pub servers: Servers,
-    /// The signature algorithms of the cryptography provider.
-    pub algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for ServerVerifier {
+impl ServerCertVerifier for Verifier<Option<Arc<WebPkiServerVerifier>>> {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        further: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        _ocsp: &[u8],
+        ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Servers::Trusted(trust, requirements) = &self.servers {
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            verify_server_cert_signed_by_trust_anchor(&parsed, &trust.roots, further, now, self.algorithms.all)
-                .or_else(|refusal| trust.overrule(refusal, certificate))?;
-            verify_server_name(&parsed, name)?;
-            if let Some(requirements) = requirements {
-                requirements.check(certificate, further, now)?;
-            }
+        use CertificateError::{NotValidForName, NotValidForNameContext};
+
+        if let Some(chains) = &self.chains {
+            let verified = match chains.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+                // rustls checks the name last, so the chain is valid. The policy has a say about the name.
+                Ok(_) | Err(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => Ok(()),
+                Err(refusal) => Err(refusal),
+            };
+            self.check(certificate, intermediates, verified, Some(name), now)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -109,18 +249,57 @@ impl ServerCertVerifier for ServerVerifier {
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+        self.check_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        self.check_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for Verifier<Arc<dyn ClientCertVerifier>> {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.chains.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let verified = self.chains.verify_client_cert(certificate, intermediates, now).map(|_| ());
+        self.check(certificate, intermediates, verified, None, now)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.check_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.check_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

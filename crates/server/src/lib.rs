@@ -58,75 +58,53 @@
 //! rustls provider, and changes neither the umask nor any limit.
 //!
 //! - **Logs** are [`tracing`] events, which go to the global subscriber. Install one: some problems, such as a nearly
-//!   full disk or a member that doesn't answer, show up there first.
+//!   full disk or a member that doesn't respond, show up there first.
 //! - **File descriptors:** each server accepts as many connections as the limit of the process allows, regardless of
 //!   what the rest of the program needs.
 //! - **Permissions:** a data directory that the server creates is private. If you create it, make it so.
 //! - **RocksDB** has background threads that all stores share. They stay idle after the last server has stopped.
 //! - **Panics** of a server's background tasks stop that server, and [`Server::stopped`] reports them.
 
-// The library.
-mod server;
+// Each module uses only those below it. Hidden modules are public only for the binary and for this repository's tests,
+// and may change at any time.
 
-pub use server::{Error, ErrorKind, Server, ServerBuilder};
-/// The client library, in the version that [`Server::client`] uses.
-pub use stentor_client as client;
-
-// Hidden modules are public only for the binary and for this repository's tests. They may change at any time.
-
-// The process.
+// The program `stentor`: signals, systemd, and the commands that run no server.
 #[cfg(feature = "binary")]
 #[doc(hidden)]
-pub mod check;
-#[cfg(feature = "binary")]
-#[doc(hidden)]
-pub mod demo;
-#[doc(hidden)]
-pub mod logging;
-#[cfg(feature = "binary")]
-#[doc(hidden)]
-pub mod process;
-#[cfg(feature = "binary")]
-mod systemd;
-#[doc(hidden)]
-pub mod version;
+pub mod program;
 
-// The configuration, and what a server gets from the system.
-#[doc(hidden)]
-pub mod config;
-#[cfg(feature = "rocksdb")]
-mod data_dir;
-#[cfg_attr(not(feature = "binary"), allow(dead_code))]
-mod descriptors;
-#[cfg_attr(not(feature = "rocksdb"), allow(dead_code))]
-mod files;
-#[cfg_attr(not(feature = "binary"), allow(dead_code))]
-mod private;
-mod relay;
+// A `Server`: threads and sockets, and how its member is started, repaired and stopped.
+mod lifecycle;
 
-// A member: services, health checks and connections.
-#[doc(hidden)]
-pub mod audit;
-#[doc(hidden)]
-pub mod console;
-mod coordination;
-#[doc(hidden)]
-pub mod gateway;
-#[doc(hidden)]
-pub mod http;
-#[doc(hidden)]
-pub mod instance;
+// A `Member`: a node with its services and connections.
 #[doc(hidden)]
 pub mod member;
+
+// What a member serves: gRPC, HTTP and the console.
 #[doc(hidden)]
-pub mod metrics;
-mod pages;
-mod prefixes;
-mod rpc;
-mod services;
-mod snapshots;
+pub mod api;
+
+// Logs, metrics, the audit log and backups.
 #[doc(hidden)]
-pub mod watchers;
+pub mod ops;
+
+// The files of a member.
+#[cfg(feature = "rocksdb")]
+mod data_dir;
+
+// Flags, environment variables and the configuration file.
+#[doc(hidden)]
+pub mod config;
+
+// Files, permissions and file descriptors.
+mod os;
+
+// The versions of Stentor and of the protocol.
+mod version;
+
+pub use lifecycle::{Error, ErrorKind, Server, ServerBuilder};
+/// The client library, in the version that [`Server::client`] uses.
+pub use stentor_client as client;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -2,23 +2,23 @@
 
 /// Compatible etcd version, as reported by Status, /version and `--version`: only digits and dots, since clients parse
 /// it to enable features.
-pub const ETCD_VERSION: &str = "3.7.3";
+pub(crate) const ETCD_VERSION: &str = "3.7.3";
 
 /// Version of the cluster: [`ETCD_VERSION`] without its last number.
-pub const CLUSTER_VERSION: &str = "3.7";
+pub(crate) const CLUSTER_VERSION: &str = "3.7";
 
 /// Version of the storage, as reported by Status. As in etcd, it has three numbers.
-pub const STORAGE_VERSION: &str = "3.7.0";
+pub(crate) const STORAGE_VERSION: &str = "3.7.0";
 
 /// Version of Stentor.
-pub const STENTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(crate) const STENTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Commit of the source code, if the build sets the variable `STENTOR_GIT_SHA`. The build doesn't determine it by
 /// itself, so that the same source code results in the same binary.
 const GIT_SHA: Option<&str> = option_env!("STENTOR_GIT_SHA");
 
 /// Returns the output of `--version`.
-pub fn text() -> String {
+pub(crate) fn text() -> String {
     format!(
         "etcd Version: {ETCD_VERSION}\nStentor Version: {STENTOR_VERSION}\nGit SHA: {}\nOS/Arch: {}/{}\n",
         GIT_SHA.unwrap_or("unknown"),

@@ -1,9 +1,8 @@
-//! Tests of the server through its public interfaces. All but `processes` run it in this process.
+//! Tests of the server through its public interfaces. All but `killed` run it in this process.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod harness;
 
-mod answers;
 mod auth;
 mod cluster;
 mod coordination;
@@ -13,13 +12,14 @@ mod embedding;
 mod failures;
 mod gateway;
 mod history;
+#[cfg(feature = "binary")]
+mod killed;
 mod kv;
 mod leases;
-#[cfg(all(feature = "binary", feature = "rocksdb"))]
-mod processes;
 mod quota;
 mod relays;
 mod replication;
+mod responses;
 #[cfg(feature = "tls")]
 mod tls;
 mod watch;

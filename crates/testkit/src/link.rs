@@ -18,13 +18,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// Bytes that a link buffers in each direction of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The same for a throttled link. With more, keepalive pings would wait behind seconds of data, and time out.
+/// Buffer size of a throttled link. With more, keepalive pings would wait behind seconds of data, and time out.
 const THROTTLED_BYTES: usize = 4 << 10;
 
 /// Maximum number of reads whose data is under way in each direction of a slow connection.
 const MAX_UNDER_WAY: usize = 1_024;
 
-/// How a link forwards data.
+/// The way in which a link forwards data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
     /// Forwards data immediately.

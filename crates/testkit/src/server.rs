@@ -130,7 +130,7 @@ impl TestServer {
     ///     let server = TestServer::start().await?;
     ///     let client = server.client();
     ///     for is_applied in [true, false] {
-    ///         if is_applied { server.lose_answers() } else { server.hang() }
+    ///         if is_applied { server.lose_responses() } else { server.hang() }
     ///         let paid = client.create("/order/7", "paid").await;
     ///         assert!(paid.is_err_and(|error| error.may_have_applied()));
     ///         server.reachable();
@@ -141,7 +141,7 @@ impl TestServer {
     ///     Ok(())
     /// }
     /// ```
-    pub fn lose_answers(&self) {
+    pub fn lose_responses(&self) {
         self.link.drop_responses(true);
     }
 
@@ -151,7 +151,7 @@ impl TestServer {
         self.link.drop_requests(true);
     }
 
-    /// Reverts [`unreachable`](Self::unreachable), [`lose_answers`](Self::lose_answers) and [`hang`](Self::hang).
+    /// Reverts [`unreachable`](Self::unreachable), [`lose_responses`](Self::lose_responses) and [`hang`](Self::hang).
     /// Connections that lost data break.
     pub fn reachable(&self) {
         self.link.heal();
@@ -181,8 +181,8 @@ impl TestServer {
     /// [`TestError::Stopped`], [`TestError::Refused`].
     pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<Revision, TestError> {
         let request = PutRequest { key: key.into_bytes(), value: value.into_bytes(), ..PutRequest::default() };
-        let answer = self.direct(async |channel| KvClient::new(channel).put(request).await).await?;
-        Ok(revision_of(answer.header))
+        let response = self.direct(async |channel| KvClient::new(channel).put(request).await).await?;
+        Ok(revision_of(response.header))
     }
 
     /// Deletes a key over a separate connection.
@@ -191,8 +191,8 @@ impl TestServer {
     /// [`TestError::Stopped`], [`TestError::Refused`].
     pub async fn delete(&self, key: impl IntoBytes) -> Result<Revision, TestError> {
         let request = DeleteRangeRequest { key: key.into_bytes(), ..DeleteRangeRequest::default() };
-        let answer = self.direct(async |channel| KvClient::new(channel).delete_range(request).await).await?;
-        Ok(revision_of(answer.header))
+        let response = self.direct(async |channel| KvClient::new(channel).delete_range(request).await).await?;
+        Ok(revision_of(response.header))
     }
 
     /// Compacts history up to the newest revision, and returns that revision.

@@ -10,7 +10,9 @@ use stentor_mvcc::{ChangeId, Commit, Error, Observer, Record};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_watch::{History, HistoryView, Hub, HubOptions, Next, Outbox, StreamOptions, Tip, WatchStream};
+use stentor_watch::engine::{
+    FillOutcome, History, HistoryView, Hub, HubOptions, Outbox, StoreRevisions, StreamOptions, WatchStream,
+};
 
 #[global_allocator]
 static ALLOCATIONS: AllocProfiler = AllocProfiler::system();
@@ -82,7 +84,7 @@ fn commit(revision: i64) -> Commit {
         compacted: None,
         floor: Revision::ZERO,
         is_replacement: false,
-        left_out: Vec::new(),
+        large_deletes: Vec::new(),
     }
 }
 
@@ -112,9 +114,9 @@ impl Outbox for Sink {
 fn drain(stream: &mut WatchStream, sink: &mut Sink) {
     loop {
         match stream.fill(sink) {
-            Next::Read(read) => stream.read_done(read.run()),
-            Next::Full | Next::More => {}
-            Next::Idle | Next::Broken(_) => return,
+            FillOutcome::Read(read) => stream.read_done(read.run()),
+            FillOutcome::Full | FillOutcome::More => {}
+            FillOutcome::Idle | FillOutcome::Broken(_) => return,
         }
     }
 }
@@ -134,7 +136,7 @@ fn watching(hub: &Arc<Hub>, watchers: usize, key: impl Fn(usize) -> String) -> V
 }
 
 fn empty() -> Arc<Hub> {
-    let tip = Tip { revision: Revision::FIRST, compacted: None };
+    let tip = StoreRevisions { revision: Revision::FIRST, compacted: None };
     Hub::with_history(Arc::new(Recorded([].into())), tip, HubOptions::default())
 }
 
@@ -158,7 +160,7 @@ fn commit_without_matches(bencher: Bencher<'_, '_>, watchers: usize) {
     };
     bencher.with_inputs(next).bench_local_values(|commit| {
         hub.committed(&commit);
-        hub.answered();
+        hub.responded();
     });
 }
 
@@ -175,7 +177,7 @@ fn deliver_event(bencher: Bencher<'_, '_>, watchers: usize) {
     let mut sink = Sink::default();
     bencher.counter(ItemsCount::new(watchers)).with_inputs(next).bench_local_values(|commit| {
         hub.committed(&commit);
-        hub.answered();
+        hub.responded();
         streams.iter_mut().for_each(|stream| drain(stream, &mut sink));
     });
     assert!(sink.responses >= watchers, "nothing was delivered");
@@ -185,7 +187,7 @@ fn deliver_event(bencher: Bencher<'_, '_>, watchers: usize) {
 #[divan::bench(args = [true, false])]
 fn catch_up(bencher: Bencher<'_, '_>, cached: bool) {
     let records: Arc<[Record]> = (2..REVISIONS + 2).map(record).collect();
-    let tip = Tip { revision: Recorded(records.clone()).revision(), compacted: None };
+    let tip = StoreRevisions { revision: Recorded(records.clone()).revision(), compacted: None };
     let bytes = if cached { 16 << 20 } else { 0 };
     let options = HubOptions { recent_bytes: 0, cache_bytes: bytes, ..HubOptions::default() };
     let hub = Hub::with_history(Arc::new(Recorded(records)), tip, options);

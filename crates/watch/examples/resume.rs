@@ -8,8 +8,8 @@
 
 use std::path::Path;
 
-use stentor_watch::store::txn::put;
-use stentor_watch::store::{KeyRange, Result, Revision, WatchableStore};
+use stentor_watch::txn::put;
+use stentor_watch::{KeyRange, Result, Revision, WatchableStore};
 
 /// Key of the revision up to which all orders have an invoice.
 const POSITION: &str = "/billing/position";

@@ -11,12 +11,12 @@ use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::{KeyInterval, Revision};
 
 use crate::collections::span::Span;
+use crate::engine::{HistoryView, Hub};
 use crate::history::chunk::{Builder, Chunk};
 use crate::history::failure::{ReadFailure, ensure_kept};
 use crate::history::outline::Outline;
 use crate::integrity::InternalError;
 use crate::watcher::{Options, Watcher};
-use crate::{HistoryView, Hub};
 
 /// Maximum number of changes that a stream searches for on its own thread, which takes microseconds.
 const FEW_CHANGES: usize = 32;
@@ -80,7 +80,7 @@ pub(crate) fn from_memory(
     if matches!(*way, Way::ScanTo(last) if last < from) {
         *way = Way::Undecided;
     }
-    // The index comes before the chunks in memory: even there, a fleet of quiet watchers must not look at every change.
+    // The index comes before the chunks in memory: even there, many quiet watchers must not look at every change.
     let few = match way {
         Way::ScanTo(_) => None,
         Way::Undecided | Way::Lookup => {

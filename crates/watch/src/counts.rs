@@ -24,7 +24,7 @@ impl Gauges {
 
 /// Number of events sent, and their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sent {
+pub struct SentEvents {
     /// Events sent.
     pub events: u64,
     /// Size of the events in bytes, encoded.

@@ -1,39 +1,36 @@
-//! Watchers over a [`stentor_mvcc::Store`], independent of gRPC, clocks and async runtimes.
+//! An embedded key-value store whose watches never miss a change.
 //!
-//! A watcher is a key range, options and a *cursor*: the next revision it needs. No event is queued for it. A
-//! [`WatchStream`] encodes responses into an [`Outbox`] while that has room, so a client that stops reading costs only
-//! its cursors. Missed events are read again, from recent commits in memory or from history on disk. If compaction has
-//! removed one, the watcher is cancelled with the compacted revision. A watcher that has missed nothing continues.
+//! It runs inside your program, on RocksDB or in memory, and has the revisions and transactions of etcd. A watch is a
+//! position in the store's history: however slow it is, it delays no write and loses no event, and it can resume after
+//! a restart. It is not a server, and has no leases or replication.
 //!
-//! To watch keys in your own program, use [`store::WatchableStore`]. The rest is for those who serve watches to others:
+//! ```no_run
+//! # #[cfg(feature = "rocksdb")]
+//! # async fn example() -> stentor_watch::Result<()> {
+//! use stentor_watch::{KeyRange, WatchableStore};
 //!
-//! - [`Hub`]: observes a store, keeps its recent commits, and wakes the streams that a commit concerns.
-//! - [`WatchStream`]: the watchers of one client. A state machine: requests go in, responses come out.
-//! - [`History`]: provides the events that are no longer in memory. Implemented for `Store`.
-//! - [`Source`]: provides the events that the store lacks, if it is the copy of another cluster.
-//! - [`OpenStream`]: introspection of a stream.
-//!
+//! let store = WatchableStore::open("data")?;
+//! let revision = store.put("hello", "world")?;
+//! let mut events = store.watch(KeyRange::prefix("hello")).from(revision);
+//! while let Some(event) = events.next().await {
+//!     println!("{:?}", event?.kv());
+//! }
+//! # Ok(())
+//! # }
 //! ```
-//! use std::sync::Arc;
-//! use stentor_mvcc::{Store, engine::memory};
-//! use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
-//! use stentor_watch::{Hub, StreamOptions, Authority, WatchStream};
 //!
-//! let store = Arc::new(Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?);
-//! let hub = Hub::new(&store, Default::default());
-//! let mut stream = WatchStream::open(&hub, StreamOptions::default());
-//! stream.create(WatchCreateRequest { key: "hello".into(), ..Default::default() });
-//! assert!(stream.next_response().is_some_and(|response| response.created));
+#![cfg_attr(feature = "store", doc = "Start with [`WatchableStore`], which explains resuming, durability and limits.")]
+//! To serve watches to other programs, as Stentor's server does, use the [`engine`].
 //!
-//! store.put(PutRequest { key: "hello".into(), value: "world".into(), ..Default::default() })?;
-//! let response = stream.next_response().expect("the event");
-//! assert_eq!(response.events[0].kv.as_ref().map(|kv| kv.mod_revision), Some(2));
-//! assert!(stream.next_response().is_none());
-//! # Ok::<(), stentor_mvcc::Error>(())
-//! ```
+//! # Features
+//!
+//! - `rocksdb` (default) provides `WatchableStore::open`. It compiles RocksDB, which needs a C++ compiler and libclang,
+//!   and takes a quarter of an hour on two cores.
+//! - `store` provides `WatchableStore` in memory only. The engine needs neither feature.
 
+pub mod engine; // The public parts of the modules below.
 #[cfg(feature = "store")]
-pub mod store;
+mod store; // The embedded store, which is built on the engine.
 
 mod catch_up; // How an unsynced watcher finds what it has missed.
 mod history; // Where events come from: chunks of history, on disk and in memory.
@@ -49,17 +46,14 @@ mod collections;
 mod counts;
 mod integrity;
 mod sync;
+#[cfg(test)]
+mod tests;
 mod watcher;
 
-pub use counts::{Canceled, ChangesRead, Gauges, Sent};
-pub use history::{History, HistoryView};
-pub use hub::{CompactedStart, Hub, HubOptions, Tip};
-pub use outbox::Outbox;
-pub use read::{Read, ReadDone};
-pub use source::{Feed, FeedItem, PermissionCheck, Source};
-pub use stream::{
-    Authority, FanOut, HeaderFn, Next, OpenStream, StreamError, StreamOptions, StreamReport, WatchStream,
-    WatcherReport, WatcherState,
+#[cfg(feature = "store")]
+pub use {
+    stentor_proto::kv::{Deleted, EventKind, IntoBytes, KeyRange, KeyValue, Listing, Prev, Revision, WatchEvent},
+    store::{Error, Result, Watch, WatchableStore, txn},
 };
 
 /// Runs the example of the README as a test.

@@ -9,7 +9,7 @@ use stentor_mvcc::{ChangeId, Record};
 /// Receives the encoded responses of a stream. A transport adds its own framing.
 ///
 /// Responses can have any size. A response that doesn't fit is passed on in pieces, over several calls of
-/// [`crate::WatchStream::fill`], so an outbox never needs more room than the transport wants to send at a time.
+/// [`crate::engine::WatchStream::fill`], so an outbox never needs more room than the transport wants to send at a time.
 pub trait Outbox {
     /// Returns the number of bytes that can be accepted now. At 0, the stream stops until it is asked to fill the
     /// outbox again.

@@ -9,6 +9,7 @@ use stentor_proto::{EtcdError, Revision};
 
 use crate::catch_up::{Missed, Way};
 use crate::collections::span::Span;
+use crate::engine::{HistoryView, Hub};
 use crate::history::chunk::{Chunk, Events, PrevKv, weight};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::failure::{ReadFailure, ensure_kept};
@@ -16,10 +17,9 @@ use crate::history::outline::Measurement;
 use crate::history::prev_kv_cache::PrevKvCache;
 use crate::outbox::{EventRange, PIECE_BYTES};
 use crate::watcher::{Options, WatcherKey};
-use crate::{HistoryView, Hub};
 
 /// A bounded read from history that a stream needs before it can continue. It may block on the disk: run it where that
-/// is acceptable, and pass the result to [`crate::WatchStream::read_done`]. See [`Read::is_quick`].
+/// is acceptable, and pass the result to [`crate::engine::WatchStream::read_done`]. See [`Read::is_quick`].
 #[must_use = "the stream waits for it"]
 pub struct Read {
     pub(crate) hub: Arc<Hub>,
@@ -46,7 +46,7 @@ impl Request {
         let (watcher, span, from) = match self {
             Request::Changes { watcher, missed } => (*watcher, &missed.span, missed.from),
             Request::Measure { measurement, span, .. } => (measurement.watcher, span, measurement.next.revision),
-            // These are about events that were found already.
+            // These reads concern events that were found already.
             Request::Excerpt(_) | Request::PrevKvs { .. } => return None,
         };
         let Err(ReadFailure::Compacted(compacted)) = ensure_kept(history, from) else { return None };
@@ -130,7 +130,7 @@ fn measure(
     let from = std::mem::replace(&mut measurement.next, last.next());
     ensure_kept(history, from.revision)?;
     if history.revision() < last.revision {
-        // Finding no events would pass for a revision without any.
+        // An empty result would be mistaken for a revision without events.
         return Err(ReadFailure::Failed("stentor: the store was replaced by an older one".to_owned()));
     }
     let mut bytes = 0;
@@ -250,28 +250,27 @@ mod tests {
     use std::thread;
     use std::time::Duration;
 
-    use stentor_mvcc::Store;
-    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::KeyInterval;
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
     use super::*;
+    use crate::tests::{empty_store, put_key};
 
     #[test]
     fn a_large_revision_is_not_skipped_after_the_store_was_replaced_by_an_older_one() {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = empty_store();
         let change = ChangeId::from(store.view().revision().next());
         let measurement = Measurement { watcher: WatcherKey { slot: 0, generation: 0 }, next: change, events: None };
         let span = Span::of(&KeyInterval::key("k"));
         let read = || measure(&store.view(), measurement, (&span, Options::default()), change, 1_000);
         assert!(matches!(read(), Err(ReadFailure::Failed(why)) if why.contains("replaced")));
-        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        put_key(&store, "k", 0);
         assert!(read().unwrap().events.is_some());
     }
 
     #[test]
     fn previous_pairs_are_read_until_there_are_enough() {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = empty_store();
         for n in 0..40 {
             let value = vec![0; 10_000].into();
             store.put(PutRequest { key: format!("k{n:02}").into(), value, ..Default::default() }).unwrap();
@@ -303,9 +302,9 @@ mod tests {
     /// Quick reads run on threads that must not block.
     #[test]
     fn a_quick_read_does_not_wait_for_the_read_of_another_stream() {
-        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let store = empty_store();
         for _ in 0..2 {
-            store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+            put_key(&store, "k", 0);
         }
         let hub = Hub::new(&store, Default::default());
         let view = store.view();

@@ -12,21 +12,21 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 /// A watcher that needs events which the local store lacks is *remote*: it receives them from the source, and continues
 /// locally as soon as it can. The methods are called while the stream is locked, so they must not block.
 pub trait Source: Send + Sync {
-    /// Returns whether the local store has all keys of a range. The answer never changes.
+    /// Returns whether the local store has all keys of a range. The result never changes.
     fn is_copied(&self, range: &KeyInterval) -> bool;
 
-    /// Starts to read events, until the feed is dropped. The request has a start revision.
-    fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed>;
+    /// Starts to read events, until the returned watch is dropped. The request has a start revision.
+    fn watch(&self, request: WatchCreateRequest) -> Box<dyn SourceWatch>;
 
     /// Returns the revision below which delivered events may differ from the source's current history, if any. All of
     /// these watchers are then cancelled as compacted, so that their clients read their keys again. Call
-    /// [`Hub::permissions_changed`](crate::Hub::permissions_changed) to reach idle streams.
+    /// [`Hub::permissions_changed`](crate::engine::Hub::permissions_changed) to reach idle streams.
     fn void_below(&self) -> Option<Revision>;
 
     /// Returns a number that changes after the client's permissions at the source may have changed.
     fn permissions_version(&self) -> u64;
 
-    /// Asks which of these ranges the client may no longer watch. The stream sends no events until it has the answer.
+    /// Asks which of these ranges the client may no longer watch. The stream sends no events until it has the result.
     fn check_permissions(&self, ranges: Vec<KeyInterval>) -> PermissionCheck;
 }
 
@@ -34,18 +34,18 @@ pub trait Source: Send + Sync {
 /// resumes with new credentials.
 pub type PermissionCheck = Pin<Box<dyn Future<Output = Option<Vec<(KeyInterval, EtcdError)>>> + Send>>;
 
-/// Events of one remote watcher. Polled only while the client can take more data.
-pub trait Feed: Send {
+/// A watch at the [`Source`], which yields the events of one remote watcher. Polled only while the client can take more data.
+pub trait SourceWatch: Send {
     /// Returns the next item, or wakes the task when there is one.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<FeedItem>;
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<SourceItem>;
 
-    /// Requests a [`FeedItem::Progress`]. There may be none until the source has a newer revision.
+    /// Requests a [`SourceItem::Progress`]. There may be none until the source has a newer revision.
     fn request_progress(&mut self);
 }
 
-/// An item of a [`Feed`].
+/// An item of a [`SourceWatch`].
 #[derive(Debug)]
-pub enum FeedItem {
+pub enum SourceItem {
     /// Events of complete revisions, in order.
     Events(Vec<Event>),
     /// Every event up to this revision was yielded.

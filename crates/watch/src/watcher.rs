@@ -4,7 +4,7 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 
 use crate::collections::span::Span;
-use crate::{FanOut, Sent};
+use crate::engine::{FanOut, SentEvents};
 
 /// Identifies a watcher within its stream. Unlike watch ids, keys are never reused: a slot's generation grows with each
 /// use.
@@ -53,7 +53,7 @@ pub(crate) struct Watcher {
     /// The cursor: the next revision it needs.
     pub(crate) from: Revision,
     /// Events and bytes sent. Allocated with the first event.
-    sent: Option<Box<Sent>>,
+    sent: Option<Box<SentEvents>>,
     pub(crate) options: Options,
     pub(crate) state: SyncState,
     pub(crate) notification: Notification,
@@ -108,7 +108,7 @@ impl Watcher {
     }
 
     /// Returns the events and bytes sent so far.
-    pub(crate) fn sent(&self) -> Sent {
+    pub(crate) fn sent(&self) -> SentEvents {
         self.sent.as_deref().copied().unwrap_or_default()
     }
 }

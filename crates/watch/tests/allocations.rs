@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use stentor_mvcc::Store;
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
-use stentor_watch::{Hub, Next, Outbox, StreamOptions, WatchStream};
+use stentor_watch::engine::{FillOutcome, Hub, Outbox, StreamOptions, WatchStream};
 
 const WATCHERS: usize = 1_000;
 
@@ -37,7 +37,7 @@ fn delivery_does_not_allocate_per_watcher() {
 
 /// Counts the allocations from the commit of an event to its delivery to all watchers.
 fn allocations_of_an_event(watchers: usize) -> u64 {
-    let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+    let store = Arc::new(Store::open(MemoryEngine::default(), Default::default()).unwrap());
     let hub = Hub::new(&store, Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     for _ in 0..watchers {
@@ -61,10 +61,10 @@ fn allocations_of_an_event(watchers: usize) -> u64 {
 fn deliver(stream: &mut WatchStream, sink: &mut Sink) {
     loop {
         match stream.fill(sink) {
-            Next::Full | Next::More => {}
-            Next::Read(read) => stream.read_done(read.run()),
-            Next::Idle => return,
-            Next::Broken(error) => panic!("{error}"),
+            FillOutcome::Full | FillOutcome::More => {}
+            FillOutcome::Read(read) => stream.read_done(read.run()),
+            FillOutcome::Idle => return,
+            FillOutcome::Broken(error) => panic!("{error}"),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! missed or delivered early, and no stream may sleep forever, which shuttle reports as a deadlock. Watchers overtaken
 //! by compaction are cancelled, and replacing the store by a newer one leaves no gap.
 //!
-//! `cargo xtask test` builds this file with `--cfg shuttle`. `STENTOR_SCHEDULES` sets the number of schedules,
+//! `cargo xtask test --ci` builds this file with `--cfg shuttle`. `STENTOR_SCHEDULES` sets the number of schedules,
 //! `STENTOR_SEED` the first seed. A failing schedule is printed and can be repeated with `shuttle::replay`.
 #![cfg(shuttle)]
 #![allow(clippy::unwrap_used, clippy::expect_used)]
@@ -21,7 +21,7 @@ use stentor_mvcc::{ChangeId, Commit, Error, Observer as _, Record};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::KeyValue;
-use stentor_watch::{History, HistoryView, Hub, HubOptions, StreamOptions, Tip, WatchStream};
+use stentor_watch::engine::{History, HistoryView, Hub, HubOptions, StoreRevisions, StreamOptions, WatchStream};
 
 /// The keys written by each commit. The first one gets revision 2.
 const COMMITS: [&[&str]; 3] = [&["a"], &["b", "a"], &["a"]];
@@ -56,7 +56,7 @@ fn commits() -> Vec<Commit> {
             compacted: None,
             floor: Revision::ZERO,
             is_replacement: false,
-            left_out: Vec::new(),
+            large_deletes: Vec::new(),
         }
     };
     COMMITS.iter().map(&mut commit).collect()
@@ -111,13 +111,13 @@ fn hub(recent_bytes: usize) -> Arc<Hub> {
 }
 
 fn hub_over(history: Arc<Written>, recent_bytes: usize) -> Arc<Hub> {
-    let tip = Tip { revision: at(1), compacted: None };
+    let tip = StoreRevisions { revision: at(1), compacted: None };
     Hub::with_history(history, tip, HubOptions { recent_bytes, ..HubOptions::default() })
 }
 
 fn report(hub: &Hub, commit: &Commit) {
     hub.committed(commit);
-    hub.answered();
+    hub.responded();
 }
 
 fn write(hub: &Hub) {
@@ -135,7 +135,7 @@ fn move_to(hub: &Hub, history: &Written, revision: i64, compacted: Option<i64>) 
             compacted: compacted.map(at),
             floor: Revision::ZERO,
             is_replacement: true,
-            left_out: Vec::new(),
+            large_deletes: Vec::new(),
         },
     );
 }

@@ -291,7 +291,7 @@ scrape stentor-journal 10
 sql() { as_postgres psql --quiet --host 127.0.0.1 --username stentor -c "$1"; }
 sql "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.6); RETURN NEW; END'"
 sql "CREATE TRIGGER slow BEFORE INSERT ON stentor_rows FOR EACH ROW EXECUTE FUNCTION slow()"
-sql "ALTER TABLE stentor_pieces ADD CHECK (false) NOT VALID"
+sql "ALTER TABLE stentor_chunks ADD CHECK (false) NOT VALID"
 use 10 &
 fires StentorJournalSlow "$(on 10)"
 fires StentorJournalGrowing 'job="stentor-journal"'

@@ -2,7 +2,8 @@ use stentor_client::raw::Client;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmRequest, AlarmResponse, AlarmType};
 
-use crate::failure::{Failure, Result};
+use super::refuse_arguments;
+use crate::failure::Result;
 use crate::print::{Format, show};
 use crate::session::Session;
 
@@ -30,17 +31,15 @@ pub(crate) async fn list(client: &Client) -> stentor_client::raw::Result<AlarmRe
 impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Table)?;
-        let (name, none) = match &self {
-            Command::List { none } => ("list", none),
-            Command::Disarm { none } => ("disarm", none),
-        };
-        if !none.is_empty() {
-            return Err(Failure::args(format!("alarm {name} command accepts no arguments")));
-        }
-        let client = session.connect().await?;
         let response = match self {
-            Command::List { .. } => list(&client).await?,
-            Command::Disarm { .. } => disarm_all(&client).await?,
+            Command::List { none } => {
+                refuse_arguments(&none, "alarm list command accepts no arguments")?;
+                list(&session.connect().await?).await?
+            }
+            Command::Disarm { none } => {
+                refuse_arguments(&none, "alarm disarm command accepts no arguments")?;
+                disarm_all(&session.connect().await?).await?
+            }
         };
         show(session.printer.alarms(&response))
     }

@@ -7,7 +7,8 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::introspectionpb::DiagnosticsRequest;
 
-use crate::failure::{Failure, Result};
+use super::refuse_arguments;
+use crate::failure::Result;
 use crate::print::{Format, show};
 use crate::session::Session;
 
@@ -41,16 +42,9 @@ Examples:
 
 impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        let (name, arguments) = match &self {
-            Command::Enable { arguments } => ("enable", arguments),
-            Command::Disable { arguments } => ("disable", arguments),
-            Command::Status { arguments } => ("status", arguments),
-        };
-        if !arguments.is_empty() {
-            return Err(Failure::args(format!("auth {name} command does not accept any arguments")));
-        }
         match self {
-            Command::Enable { .. } => {
+            Command::Enable { arguments } => {
+                refuse_arguments(&arguments, "auth enable command does not accept any arguments")?;
                 let client = session.connect().await?;
                 match enable(&client).await {
                     Err(Error::Etcd(EtcdError::RootUserNotExist)) if is_root_by_certificate(&client, session).await => {
@@ -65,11 +59,13 @@ impl Command {
                 // Printed in every output format, as in etcdctl.
                 show("Authentication Enabled\n")
             }
-            Command::Disable { .. } => {
+            Command::Disable { arguments } => {
+                refuse_arguments(&arguments, "auth disable command does not accept any arguments")?;
                 session.call(AuthDisableRequest {}).await?;
                 show("Authentication Disabled\n")
             }
-            Command::Status { .. } => {
+            Command::Status { arguments } => {
+                refuse_arguments(&arguments, "auth status command does not accept any arguments")?;
                 session.printer.refuse(Format::Table)?;
                 let status = session.call(AuthStatusRequest {}).await?;
                 show(session.printer.auth_status(&status))

@@ -34,7 +34,7 @@ impl Args {
             (Err(_), Ok(time)) => revision_at(time, session).await?,
             (Err(cause), Err(_)) => return Err(Failure::error(cause)),
         };
-        let client = session.patient_if(self.physical).connect().await?;
+        let client = session.long_running_if(self.physical).connect().await?;
         waiting("compacting", client.call(CompactionRequest { revision, physical: self.physical })).await?;
         show(format!("compacted revision {revision}\n"))
     }

@@ -19,7 +19,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    pub(crate) fn run(self) -> Result<()> {
+    pub(crate) fn run(self, mut program: clap::Command) -> Result<()> {
         let [name] = self.shell.as_slice() else {
             let message = format!("accepts 1 arg(s), received {}", self.shell.len());
             return Err(Failure::error(message));
@@ -29,7 +29,7 @@ impl Args {
             Failure::error(format!("invalid argument {name} for \"stentorctl completion\""))
         })?;
         let mut script = Vec::new();
-        clap_complete::generate(shell, &mut crate::args::command(), "stentorctl", &mut script);
+        clap_complete::generate(shell, &mut program, "stentorctl", &mut script);
         show(script)
     }
 }

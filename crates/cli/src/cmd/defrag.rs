@@ -25,11 +25,11 @@ pub(crate) struct Args {
 
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
-        let patient = session.patient();
+        let long_running = session.long_running();
         let mut failed = false;
         for endpoint in all_endpoints(session, self.cluster).await? {
             let start = Instant::now();
-            let call = call_one(&patient, &endpoint, DefragmentRequest {});
+            let call = call_one(&long_running, &endpoint, DefragmentRequest {});
             let result = waiting(format!("defragmenting {endpoint}"), call).await;
             let took = go::duration(start.elapsed());
             match result {

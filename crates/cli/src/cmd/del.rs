@@ -68,7 +68,7 @@ impl Args {
             tokio::time::sleep(CANCEL_TIME).await;
         }
         let lacks_prefix = lacks_prefix(&request.key, &request.range_end);
-        let client = session.patient_if(!request.range_end.is_empty()).connect().await?;
+        let client = session.long_running_if(!request.range_end.is_empty()).connect().await?;
         let response = waiting("deleting", client.call(request)).await?;
         show(session.printer.del(&response))?;
         if lacks_prefix && response.deleted == 0 {

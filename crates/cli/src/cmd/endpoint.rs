@@ -61,7 +61,7 @@ impl Args {
         let result = match self.command {
             Command::Status { .. } => status(&endpoints, session).await,
             Command::Health { .. } => health(&endpoints, session).await,
-            Command::Hashkv { rev, .. } => hashkv(&endpoints, rev, &session.patient()).await,
+            Command::Hashkv { rev, .. } => hashkv(&endpoints, rev, &session.long_running()).await,
         };
         if !self.cluster {
             super::mention_other_members(session).await;
@@ -72,32 +72,32 @@ impl Args {
 
 async fn status(endpoints: &[String], session: &Session) -> Result<()> {
     let calls = endpoints.iter().map(|endpoint| call_one(session, endpoint, StatusRequest {}));
-    let mut answers = Vec::new();
-    for (endpoint, answer) in endpoints.iter().zip(join_all(calls).await) {
-        match answer {
-            Ok(answer) => answers.push((endpoint.clone(), answer)),
+    let mut responses = Vec::new();
+    for (endpoint, response) in endpoints.iter().zip(join_all(calls).await) {
+        match response {
+            Ok(response) => responses.push((endpoint.clone(), response)),
             Err(error) => eprintln!("Failed to get the status of endpoint {endpoint} ({})", text(&error)),
         }
     }
-    show(session.printer.status(&answers))?;
-    if answers.len() < endpoints.len() { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
+    show(session.printer.status(&responses))?;
+    if responses.len() < endpoints.len() { Err(Failure::silent(Exit::Error)) } else { Ok(()) }
 }
 
 async fn hashkv(endpoints: &[String], revision: i64, session: &Session) -> Result<()> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut failure = None;
     for endpoint in endpoints {
         let call = call_one(session, endpoint, HashKvRequest { revision });
         match waiting(format!("hashing the keys of {endpoint}"), call).await {
-            Ok(answer) => answers.push((endpoint.clone(), answer)),
+            Ok(response) => responses.push((endpoint.clone(), response)),
             Err(error) => {
                 eprintln!("Failed to get the hash of endpoint {endpoint} ({})", text(&error));
                 failure = Some(error);
             }
         }
     }
-    if failure.is_none() || !answers.is_empty() {
-        show(session.printer.hashes(&answers))?;
+    if failure.is_none() || !responses.is_empty() {
+        show(session.printer.hashes(&responses))?;
     }
     failure.map_or(Ok(()), |error| Err(error.into()))
 }
@@ -110,13 +110,10 @@ async fn health(endpoints: &[String], session: &Session) -> Result<()> {
             eprintln!("{endpoint} is unhealthy: failed to commit proposal: {error}");
         }
     }
-    if all.iter().any(|h| !h.health) {
-        return Err(Failure::error("unhealthy cluster"));
-    }
-    Ok(())
+    if all.iter().all(|h| h.health) { Ok(()) } else { Err(Failure::error("unhealthy cluster")) }
 }
 
-/// Checks an endpoint. It is healthy if it answers a linearizable read and has no alarm.
+/// Checks an endpoint. It is healthy if it responds to a linearizable read and has no alarm.
 async fn check(endpoint: &str, session: &Session) -> Health {
     let start = Instant::now();
     let (took, error) = match health::connect(session, endpoint).await {

@@ -26,7 +26,7 @@ pub(super) async fn explain_timeout(session: &Session, message: &str) {
     if !vague.iter().any(|error| message.contains(&text(error))) {
         return;
     }
-    let mut session = session.patient_if(false);
+    let mut session = session.long_running_if(false);
     session.command_timeout = EXPLANATION_TIME;
     let causes = join_all(session.endpoints.iter().map(|endpoint| why_not_serving(&session, endpoint))).await;
     for (endpoint, cause) in session.endpoints.iter().zip(&causes) {
@@ -65,7 +65,7 @@ pub(super) async fn connect(session: &Session, endpoint: &str) -> Result<Client,
     Err(format!("{error}: {why}"))
 }
 
-/// Checks that the endpoint answers a linearizable read and has no alarm. Returns the duration of the read, and the
+/// Checks that the endpoint responds to a linearizable read and has no alarm. Returns the duration of the read, and the
 /// reason if it is unhealthy.
 pub(super) async fn probe(client: &Client) -> (Duration, Option<String>) {
     let start = Instant::now();
@@ -81,9 +81,9 @@ pub(super) async fn probe(client: &Client) -> (Duration, Option<String>) {
         Err(error) => return (took, Some(text(&error))),
     }
     let error = match alarm::list(client).await {
-        Ok(answer) if answer.alarms.is_empty() => None,
-        Ok(answer) => {
-            let names: String = answer.alarms.iter().map(|a| alarm_name(a) + " ").collect();
+        Ok(response) if response.alarms.is_empty() => None,
+        Ok(response) => {
+            let names: String = response.alarms.iter().map(|a| alarm_name(a) + " ").collect();
             Some(format!("Active Alarm(s): {names}"))
         }
         Err(error) => Some(format!("Unable to fetch the alarm list: {}", text(&error))),
@@ -124,7 +124,7 @@ async fn explain(client: &Client) -> Option<String> {
     if let Ok(Ok(relay)) = relay {
         let state = relay.state().as_str_name().to_lowercase();
         let source = relay.source.join(",");
-        return Some(format!("it is a relay in the state {state}, and needs an answer from its source {source}"));
+        return Some(format!("it is a relay in the state {state}, and needs a response from its source {source}"));
     }
     let unapplied = status.raft_index.saturating_sub(status.raft_applied_index);
     let mut why = match status.leader {
@@ -156,7 +156,7 @@ pub(super) fn is_on_journal(member: &Member) -> bool {
     member.peer_ur_ls.is_empty()
 }
 
-/// Describes the voters that don't answer, as the end of a sentence.
+/// Describes the voters that don't respond, as the end of a sentence.
 fn missing_voters(members: &[MemberProgress]) -> String {
     let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
     let name = |member: &MemberProgress| member_name(member.id, &member.name);

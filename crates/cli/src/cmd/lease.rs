@@ -80,7 +80,7 @@ async fn grant(args: &[String], session: &Session) -> Result<()> {
 async fn revoke(args: &[String], session: &Session) -> Result<()> {
     let [id] = args else { return Err(Failure::args("lease revoke command needs 1 argument")) };
     let id = lease_id(id, "arg ")?;
-    let response = session.patient().call(LeaseRevokeRequest { id }).await;
+    let response = session.long_running().call(LeaseRevokeRequest { id }).await;
     let response = response.map_err(|error| Failure::from(error).within("failed to revoke lease"))?;
     show(session.printer.change(response.header, format!("lease {id:016x} revoked")))
 }
@@ -88,12 +88,12 @@ async fn revoke(args: &[String], session: &Session) -> Result<()> {
 async fn time_to_live(args: &[String], keys: bool, session: &Session) -> Result<()> {
     let [id] = args else { return Err(Failure::args("lease timetolive command needs lease ID as argument")) };
     let request = LeaseTimeToLiveRequest { id: lease_id(id, "arg ")?, keys };
-    let response = session.patient_if(keys).call(request).await?;
+    let response = session.long_running_if(keys).call(request).await?;
     show(session.printer.time_to_live(&response, keys))
 }
 
 async fn list(session: &Session) -> Result<()> {
-    let response = session.patient().call(LeaseLeasesRequest {}).await?;
+    let response = session.long_running().call(LeaseLeasesRequest {}).await?;
     show(session.printer.leases(&response))?;
     if !response.leases.is_empty() {
         hint("`lease timetolive ID --keys` shows the remaining time and the keys of a lease.");
@@ -122,15 +122,15 @@ async fn renew_until_gone(id: i64, session: &Session) -> Result<()> {
     let mut renewals = Renewals { session, endpoints: session.endpoints.clone(), client: None };
     // Allow each member to use the full command timeout for the first response.
     let members = u32::try_from(session.endpoints.len()).unwrap_or(u32::MAX).max(1);
-    let patience = session.command_timeout.saturating_mul(members);
-    let first = timeout(patience, renewals.next(id, session.command_timeout)).await;
+    let limit = session.command_timeout.saturating_mul(members);
+    let first = timeout(limit, renewals.next(id, session.command_timeout)).await;
     let mut response = first.unwrap_or_else(|_| Err(Error::DeadlineExceeded.into()))?;
     while response.ttl > 0 {
-        let answered = Instant::now();
+        let renewed = Instant::now();
         show(session.printer.keep_alive(&response))?;
         let ttl = Duration::from_secs(response.ttl.unsigned_abs());
         sleep(ttl / 3).await;
-        let left = ttl.saturating_sub(answered.elapsed());
+        let left = ttl.saturating_sub(renewed.elapsed());
         // Don't wait for one member during the whole remaining time, so that another one can still renew the lease.
         response = match timeout(left, renewals.next(id, left / members.min(2))).await {
             Ok(renewed) => renewed?,

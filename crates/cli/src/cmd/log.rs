@@ -17,7 +17,7 @@ use stentor_proto::json::schema::MessageId;
 use stentor_proto::json::to_json;
 use stentor_proto::log_entry::{LogEntryError, split};
 use stentor_proto::storagepb::LogEntry;
-use stentor_raft::log::{Entry, LogError, ReadError, Reading, SystemDisk};
+use stentor_raft::log::{Entry, LogError, ReadError, ReadOnlyLog, SystemDisk};
 use stentor_raft::{Change, Payload, ReplicaError};
 
 use crate::failure::{Exit, Failure, Result, io_text};
@@ -59,21 +59,15 @@ const EMPTY: &str = "empty";
 
 impl Command {
     pub(crate) fn run(self) -> Result<()> {
-        let Command::Dump(dump) = self;
-        dump.run()
-    }
-}
-
-impl Dump {
-    fn run(self) -> Result<()> {
+        let Command::Dump(Dump { data_dir, wal_dir }) = self;
         // Held until the end: a server that started meanwhile would append to the log and delete its old segments.
-        let _locked = lock(&self.data_dir)?;
-        let path = self.wal_dir.unwrap_or_else(|| self.data_dir.join(LOG));
+        let _locked = lock(&data_dir)?;
+        let path = wal_dir.unwrap_or_else(|| data_dir.join(LOG));
         let failed = |error: DumpError| Failure::error(format!("cannot dump {}: {error}", path.display()));
         if !path.is_dir() {
             return Err(failed(DumpError::NoLog));
         }
-        let reading = Reading::of(Arc::new(SystemDisk::read_only(&path, &self.data_dir)));
+        let reading = ReadOnlyLog::open(Arc::new(SystemDisk::read_only(&path, &data_dir)));
         let reading = reading.map_err(|error| failed(error.into()))?.ok_or_else(|| failed(DumpError::NoLog))?;
         let mut out = BufWriter::new(std::io::stdout().lock());
         match dump(&reading, &mut out).and_then(|()| Ok(out.flush()?)) {
@@ -150,7 +144,7 @@ fn lock(data_dir: &Path) -> Result<Vec<File>> {
     Ok(held)
 }
 
-fn dump(reading: &Reading, out: &mut impl Write) -> Result<(), DumpError> {
+fn dump(reading: &ReadOnlyLog, out: &mut impl Write) -> Result<(), DumpError> {
     let Some(message) = MessageId::named(LOG_ENTRY) else { unreachable!("{LOG_ENTRY} is part of the protocol") };
     for span in reading.spans() {
         let mut next = span.first();
@@ -165,13 +159,13 @@ fn dump(reading: &Reading, out: &mut impl Write) -> Result<(), DumpError> {
 }
 
 /// Returns the summary for standard error.
-fn summary(reading: &Reading) -> String {
+fn summary(reading: &ReadOnlyLog) -> String {
     let spans: Vec<_> = reading.spans().iter().map(|span| format!("{} to {}", span.first(), span.last())).collect();
     let mut text = match spans.is_empty() {
-        true => format!("no entries; the next one is {}", reading.next_index()),
+        true => format!("no entries; the next one is {}", reading.log().last().index + 1),
         false => format!("entries {}", spans.join(", ")),
     };
-    text += &format!("; committed up to at least {}", reading.hard_state().commit);
+    text += &format!("; committed up to at least {}", reading.log().hard_state().commit);
     if let Some((file, offset)) = reading.torn() {
         text += &format!("; the log ends with an incomplete append: {file}, byte {offset}");
     }
@@ -207,7 +201,7 @@ struct Proposal {
 fn line(entry: Entry, commit: u64, message: MessageId) -> Result<String, DumpError> {
     let LogPosition { index, term } = entry.position;
     let (change, data) = match Payload::of(entry)? {
-        Payload::Nothing => (None, None),
+        Payload::NoOp => (None, None),
         Payload::Entry(data) => (None, Some(data)),
         Payload::Change(change, beside) => (Some(change), Some(beside).filter(|beside| !beside.is_empty())),
     };

@@ -46,7 +46,7 @@ impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         let printer = session.printer;
         printer.require_simple_or_json()?;
-        let mut reader = Reader { client: session.patient().connect().await?, revision: 0 };
+        let mut reader = Reader { client: session.long_running().connect().await?, revision: 0 };
         let mut prefix = self.path.as_deref().map(bytes).unwrap_or_default();
         let all = reader.count(&prefix).await?;
         // `ls /app` means `ls /app/`, unless that would hide keys.

@@ -1,48 +1,36 @@
-//! One module per command.
+//! The commands, and the arguments and connections that several of them share.
 
-pub(crate) mod alarm;
-pub(crate) mod auth;
-pub(crate) mod cert;
-pub(crate) mod check;
-pub(crate) mod compaction;
-pub(crate) mod completion;
-pub(crate) mod defrag;
-pub(crate) mod del;
-pub(crate) mod diff;
-pub(crate) mod doctor;
-pub(crate) mod elect;
-pub(crate) mod endpoint;
+mod alarm;
+mod auth;
+mod cert;
+mod check;
+mod compaction;
+mod completion;
+mod coordination;
+mod defrag;
+mod del;
+mod doctor;
+mod endpoint;
 mod exec;
-pub(crate) mod get;
-mod get_at;
+mod get;
 mod health;
-pub(crate) mod history;
-pub(crate) mod lease;
-mod lease_holder;
-pub(crate) mod lock;
-pub(crate) mod log;
-pub(crate) mod ls;
-pub(crate) mod make_mirror;
-pub(crate) mod member;
+mod history;
+mod lease;
+mod log;
+mod ls;
+mod member;
 mod mirror;
-pub(crate) mod move_leader;
-pub(crate) mod put;
-pub(crate) mod relay;
-pub(crate) mod restore_keys;
-pub(crate) mod role;
-pub(crate) mod search;
-mod selection;
-pub(crate) mod snapshot;
-pub(crate) mod top;
-pub(crate) mod txn;
-mod txn_grammar;
-pub(crate) mod undo;
-pub(crate) mod user;
-pub(crate) mod watch;
-mod watch_follow;
-mod watch_interactive;
-mod watcher;
-pub(crate) mod watchers;
+mod move_leader;
+mod put;
+mod relay;
+mod role;
+mod search;
+mod snapshot;
+mod top;
+mod txn;
+mod user;
+mod watch;
+mod watchers;
 
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
@@ -53,13 +41,80 @@ use stentor_client::raw::{self, Client, Error, Unary};
 use stentor_proto::etcdserverpb::{Member, MemberListRequest};
 use stentor_proto::{EtcdError, KeyInterval, RangeEnd};
 
-use crate::args::Command;
 use crate::failure::{Failure, Result, text};
 use crate::session::Session;
 use crate::{escape, go};
 
 /// gRPC status code of a method that the server doesn't implement.
 const UNIMPLEMENTED: i32 = 12;
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    Get(get::Args),
+    Ls(ls::Args),
+    Put(put::Args),
+    Del(del::Args),
+    Txn(txn::Args),
+    Watch(watch::Args),
+    History(history::list::Args),
+    Diff(history::diff::Args),
+    Undo(history::undo::Args),
+    RestoreKeys(history::restore_keys::Args),
+    Search(search::Args),
+    Top(top::Args),
+    Watchers(watchers::Args),
+    #[command(subcommand)]
+    Relay(relay::Command),
+    #[command(alias = "compact")]
+    Compaction(compaction::Args),
+    #[command(subcommand)]
+    Lease(lease::Command),
+    Lock(coordination::lock::Args),
+    Elect(coordination::elect::Args),
+    Status(doctor::status::Args),
+    Endpoint(endpoint::Args),
+    Doctor(doctor::Args),
+    #[command(subcommand)]
+    Member(member::Command),
+    MoveLeader(move_leader::Args),
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
+    MakeMirror(mirror::Args),
+    #[command(subcommand)]
+    Log(log::Command),
+    Defrag(defrag::Args),
+    #[command(subcommand)]
+    Alarm(alarm::Command),
+    #[command(subcommand)]
+    Auth(auth::Command),
+    #[command(subcommand)]
+    User(user::Command),
+    #[command(subcommand)]
+    Role(role::Command),
+    Cert(cert::Args),
+    #[command(subcommand)]
+    Check(check::Command),
+    /// Print the version
+    Version {
+        #[arg(hide = true)]
+        ignored: Vec<String>,
+    },
+    /// Show the global flags
+    #[command(hide = true)]
+    Options,
+    Completion(completion::Args),
+}
+
+impl Command {
+    /// Returns whether the command only works with files.
+    pub(crate) fn is_offline(&self) -> bool {
+        match self {
+            Command::Cert(_) | Command::Log(_) => true,
+            Command::Snapshot(args) => args.is_offline(),
+            _ => false,
+        }
+    }
+}
 
 /// Executes a command.
 pub(crate) async fn run(command: Command, session: &Session) -> Result<()> {
@@ -172,6 +227,11 @@ fn only(arguments: Vec<String>, command: &str, what: &str) -> Result<String> {
     Ok(only)
 }
 
+/// Fails with etcdctl's `message` if a command that takes no arguments has any.
+fn refuse_arguments(arguments: &[String], message: &str) -> Result<()> {
+    if arguments.is_empty() { Ok(()) } else { Err(Failure::args(message)) }
+}
+
 /// Parses a lease id.
 fn lease_id(text: &str, what: &str) -> Result<i64> {
     go::parse_int(text, 16).map_err(|cause| Failure::args(format!("bad lease ID {what}({cause}), expecting ID in Hex")))
@@ -201,11 +261,6 @@ fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool, from_key: bool) -> Re
         None if from_key => Ok(KeyInterval::from_key(key)),
         None => Ok(KeyInterval::key(key)),
     }
-}
-
-/// Returns the range selected by a key and `--prefix`.
-fn key_or_prefix(key: Bytes, prefix: bool) -> stentor_client::KeyRange {
-    if prefix { stentor_client::KeyRange::prefix(key) } else { stentor_client::KeyRange::key(key) }
 }
 
 /// Advice for a user who has probably forgotten `--prefix`.
@@ -250,7 +305,7 @@ fn client_urls(members: Vec<Member>) -> Vec<String> {
     members.into_iter().flat_map(|member| member.client_ur_ls).collect()
 }
 
-/// Returns the members that a given endpoint knows by itself, if one answers within `limit`.
+/// Returns the members that a given endpoint knows by itself, if one responds within `limit`.
 async fn known_members(session: &Session, limit: Duration) -> Option<Vec<Member>> {
     let ask =
         async { session.connect_once(&session.endpoints).await?.call(MemberListRequest { linearizable: false }).await };
@@ -268,7 +323,7 @@ async fn mention_other_members(session: &Session) {
 }
 
 /// Sends a request to exactly this endpoint.
-async fn call_one<Q: Unary>(session: &Session, endpoint: &str, request: Q) -> raw::Result<Q::Answer> {
+async fn call_one<Q: Unary>(session: &Session, endpoint: &str, request: Q) -> raw::Result<Q::Response> {
     connect_one(session, endpoint).await?.call(request).await
 }
 

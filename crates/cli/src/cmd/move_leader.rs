@@ -45,10 +45,10 @@ async fn leader(session: &Session) -> Result<(u64, Client)> {
         Ok::<_, Error>((status.leader == id).then_some((id, client)))
     };
     let endpoints = session.given_endpoints()?;
-    let mut answers: FuturesUnordered<_> = endpoints.iter().cloned().map(ask).collect();
+    let mut statuses: FuturesUnordered<_> = endpoints.iter().cloned().map(ask).collect();
     let mut failure = None;
-    while let Some(answer) = answers.next().await {
-        match answer {
+    while let Some(status) = statuses.next().await {
+        match status {
             Ok(Some(leader)) => return Ok(leader),
             Ok(None) => {}
             Err(error) => failure = Some(error),

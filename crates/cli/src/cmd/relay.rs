@@ -16,23 +16,22 @@ pub(crate) enum Command {
 impl Command {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.require_simple_or_json()?;
-        match self {
-            Command::Status => status(session).await,
-        }
+        let Command::Status = self;
+        status(session).await
     }
 }
 
-/// Prints the status of all endpoints that answer. Fails afterwards if one didn't.
+/// Prints the status of all endpoints that respond. Fails afterwards if one didn't.
 async fn status(session: &Session) -> Result<()> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut result = Ok(());
     for endpoint in session.given_endpoints()? {
         match call_one(session, endpoint, relaypb::StatusRequest {}).await {
-            Ok(status) => answers.push((endpoint.clone(), status)),
+            Ok(status) => responses.push((endpoint.clone(), status)),
             Err(error) => result = result.and(Err(explain(error).within(&format!("no status from {endpoint}")))),
         }
     }
-    show(session.printer.relays(&answers))?;
+    show(session.printer.relays(&responses))?;
     result
 }
 

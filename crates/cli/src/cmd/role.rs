@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{
     AuthRoleRevokePermissionRequest,
 };
 
-use super::{bytes, only};
+use super::{bytes, only, refuse_arguments};
 use crate::failure::{Failure, Result};
 use crate::print::{Format, range_text, show};
 use crate::session::Session;
@@ -95,9 +95,7 @@ impl Command {
                 return show(printer.role(&role, &session.call(request).await?));
             }
             Command::List { arguments } => {
-                if !arguments.is_empty() {
-                    return Err(Failure::args("role list command requires no arguments"));
-                }
+                refuse_arguments(&arguments, "role list command requires no arguments")?;
                 return show(printer.roles(&session.call(AuthRoleListRequest {}).await?));
             }
             Command::GrantPermission { role_type_and_keys, range } => {

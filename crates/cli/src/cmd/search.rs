@@ -6,10 +6,10 @@ use stentor_client::raw::{Client, Error};
 use stentor_proto::KeyInterval;
 use stentor_proto::historypb::{self, SearchRequest, SearchResponse, moment::At};
 
-use super::lease_holder::Interrupts;
 use super::{bytes, only_stentor};
 use crate::failure::{Exit, Failure, Result};
-use crate::print::{Format, search_json, show};
+use crate::interrupts::Interrupts;
+use crate::print::{Format, search_json, show, warn_if_unreliable};
 use crate::session::Session;
 use crate::{escape, moment};
 
@@ -58,11 +58,11 @@ impl Args {
         session.printer.require_simple_or_json()?;
         let mut revision = None;
         if let Some(at) = self.at {
-            let at = session.patient().client()?.history().resolve(at).await?;
-            moment::warn_if_unreliable(at);
+            let at = session.long_running().client()?.history().resolve(at).await?;
+            warn_if_unreliable(at);
             revision = Some(at.revision.get());
         }
-        let client = session.patient().connect().await?;
+        let client = session.long_running().connect().await?;
         let mut interrupts = Interrupts::listen()?;
         let mut found = SearchResponse::default();
         let mut count = 0;

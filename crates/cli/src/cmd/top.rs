@@ -64,7 +64,7 @@ const OTHER_LINES: u16 = 11;
 impl Args {
     pub(crate) async fn run(self, session: &Session) -> Result<()> {
         session.printer.refuse(Format::Fields)?;
-        let client = session.patient().connect().await?;
+        let client = session.long_running().connect().await?;
         let is_once = self.once || self.exact;
         if is_once || session.printer.format != Format::Simple || !std::io::stdout().is_terminal() {
             let (response, errors) = waiting("measuring", self.ask(&client, None)).await.map_err(explain)?;

@@ -4,7 +4,7 @@ use stentor_proto::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
 };
 
-use super::only;
+use super::{only, refuse_arguments};
 use crate::failure::{Failure, Result};
 use crate::password;
 use crate::print::{Format, show};
@@ -109,9 +109,7 @@ impl Command {
             }
             Command::Get { name, detail } => return get(only(name, "user get", "user name")?, detail, session).await,
             Command::List { arguments } => {
-                if !arguments.is_empty() {
-                    return Err(Failure::args("user list command requires no arguments"));
-                }
+                refuse_arguments(&arguments, "user list command requires no arguments")?;
                 return show(printer.users(&session.call(AuthUserListRequest {}).await?));
             }
             Command::Passwd { name, interactive } => {

@@ -17,7 +17,7 @@ use crate::session::Session;
 /// List watchers, slowest first (Stentor only)
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Lists the watchers of all members, and names the members that don't answer. LAG is the number of revisions that
+Lists the watchers of all members, and names the members that don't respond. LAG is the number of revisions that
 the watcher has not processed yet, including those without matching events. BEHIND is the time since its oldest
 pending event was committed, or ? if the server hasn't read that event yet. Unsynced watchers catch up by reading
 history. Blocked watchers have events that their client doesn't read.

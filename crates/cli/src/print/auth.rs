@@ -1,4 +1,4 @@
-//! Formats answers about users, roles and permissions.
+//! Formats responses about users, roles and permissions.
 
 use stentor_proto::KeyInterval;
 use stentor_proto::authpb::permission::Type;

@@ -53,7 +53,7 @@ impl Printer {
     /// Formats a key that differs between two moments.
     pub(crate) fn difference(&self, difference: &Difference, values: bool) -> String {
         let last = difference.after().or(difference.deletion()).map(origin);
-        // The last user must not get the blame for earlier changes.
+        // Earlier changes must not be attributed to the last user.
         let remark = last.map(|last| if has_several_changes(difference) { format!("last in {last}") } else { last });
         self.entry(change_name(difference), difference, remark, values)
     }
@@ -122,6 +122,13 @@ fn change_name(difference: &Difference) -> &'static str {
 /// Formats a revision with its time.
 pub(crate) fn stamp(stamp: Stamp) -> String {
     revision_at(stamp.revision, stamp.time)
+}
+
+/// Warns if wrong clocks may have led to the wrong revision.
+pub(crate) fn warn_if_unreliable(found: Stamp) {
+    if !found.is_reliable {
+        eprintln!("Warning: {}. Using {}.", moment::UNRELIABLE, stamp(found));
+    }
 }
 
 fn revision_at(revision: Revision, time: Option<SystemTime>) -> String {

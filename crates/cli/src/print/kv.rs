@@ -7,7 +7,7 @@ use stentor_proto::mvccpb::KeyValue;
 use super::fields::Fields;
 use super::{Printer, line};
 
-/// What the `simple` format shows of a range.
+/// The parts of a range that the `simple` format shows.
 #[derive(Clone, Copy)]
 pub(crate) enum Show {
     Pairs,
@@ -52,12 +52,7 @@ impl Printer {
 
     /// Formats each key and each value on its own line.
     pub(super) fn pairs(&self, pairs: &[KeyValue]) -> Vec<u8> {
-        let mut out = Vec::new();
-        for kv in pairs {
-            out.extend(self.text_line(&kv.key));
-            out.extend(self.text_line(&kv.value));
-        }
-        out
+        pairs.iter().flat_map(|kv| [&kv.key, &kv.value]).flat_map(|bytes| self.text_line(bytes)).collect()
     }
 
     fn text_line(&self, bytes: &[u8]) -> Vec<u8> {

@@ -1,13 +1,14 @@
 //! Formats responses about leases.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use prost::Message as _;
 use serde::Serialize;
 use stentor_proto::etcdserverpb::{
     LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse, ResponseHeader,
 };
 
 use super::fields::Fields;
-use super::{Format, Printer, line, wire};
+use super::{Format, Printer, line};
 use crate::json;
 
 /// JSON with the fields of the header beside the others.
@@ -105,7 +106,7 @@ impl Printer {
                 f.header(header);
                 fields(f);
             }),
-            Format::Protobuf => wire(&header.unwrap_or_default()),
+            Format::Protobuf => header.unwrap_or_default().encode_to_vec(),
             Format::Simple | Format::Table => simple,
         }
     }

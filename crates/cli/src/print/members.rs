@@ -1,10 +1,11 @@
-//! Formats answers about members.
+//! Formats responses about members.
 
+use prost::Message as _;
 use serde::Serialize;
 use stentor_proto::etcdserverpb::{Member, MemberAddResponse, MemberListResponse, ResponseHeader};
 
 use super::fields::Fields;
-use super::{Format, Printer, line, wire};
+use super::{Format, Printer, line};
 use crate::json;
 
 /// A change of the members.
@@ -29,7 +30,7 @@ impl Printer {
                     member_fields(member, f);
                 }
             }),
-            Format::Protobuf => wire(r),
+            Format::Protobuf => r.encode_to_vec(),
             Format::Simple | Format::Table => {
                 let columns = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
                 self.rows(&columns, r.members.iter().map(member_cells))
@@ -47,7 +48,7 @@ impl Printer {
             (Format::Json, _) => self.members_json(added.clone(), members).into(),
             (Format::Protobuf, Some(_)) => {
                 let MemberListResponse { header, members } = members.clone();
-                wire(&MemberAddResponse { header, member: added.clone(), members })
+                MemberAddResponse { header, member: added.clone(), members }.encode_to_vec()
             }
             // Other changes are formatted like a list of members.
             (Format::Protobuf, None) | (Format::Fields | Format::Table, _) => self.members(members),

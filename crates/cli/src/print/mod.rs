@@ -17,7 +17,7 @@ mod watchers;
 
 pub(crate) use auth::range_text;
 pub(crate) use cluster::{Health, alarm_name};
-pub(crate) use history::{diff_json, origin, pair_message, restore_json, stamp, versions_json};
+pub(crate) use history::{diff_json, origin, pair_message, restore_json, stamp, versions_json, warn_if_unreliable};
 pub(crate) use kv::Show;
 pub(crate) use members::MemberChange;
 pub(crate) use search::search_json;
@@ -96,7 +96,7 @@ impl Printer {
         match self.format {
             Format::Json => json::line(response).into(),
             Format::Fields => self.fields(fields),
-            Format::Protobuf => wire(response),
+            Format::Protobuf => response.encode_to_vec(),
             Format::Simple | Format::Table => simple(),
         }
     }
@@ -124,11 +124,6 @@ impl Printer {
         }
         bytes.iter().flat_map(|b| format!("\\x{b:02x}").into_bytes()).collect()
     }
-}
-
-/// Encodes a message for the `protobuf` format.
-fn wire(message: &impl Message) -> Vec<u8> {
-    message.encode_to_vec()
 }
 
 fn line(text: impl std::fmt::Display) -> Vec<u8> {

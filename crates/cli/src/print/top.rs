@@ -1,8 +1,9 @@
 //! Formats the prefixes that fill the store.
 
+use prost::Message as _;
 use stentor_proto::introspectionpb::{PrefixUsage, TopResponse};
 
-use super::{Format, Printer, coverage, size, wire};
+use super::{Format, Printer, coverage, size};
 use crate::json;
 use crate::table::Table;
 
@@ -11,7 +12,7 @@ impl Printer {
     pub(crate) fn top(&self, response: &TopResponse, errors: &[String]) -> Vec<u8> {
         let table = match self.format {
             Format::Json => return json::line(response).into(),
-            Format::Protobuf => return wire(response),
+            Format::Protobuf => return response.encode_to_vec(),
             Format::Table => self.usage_rows(response).to_string(),
             Format::Simple | Format::Fields => self.usage_rows(response).plain(&[7]),
         };
@@ -117,7 +118,7 @@ mod tests {
             ..exact.clone()
         };
         let total = PrefixUsage { key: "".into(), stored_bytes: 5_120, stored_estimated: false, ..sampled.clone() };
-        let absent = CoveredMember { name: "c".into(), error: "no answer".into(), ..Default::default() };
+        let absent = CoveredMember { name: "c".into(), error: "no response".into(), ..Default::default() };
         let response = TopResponse {
             total: Some(total),
             rows: vec![sampled],
@@ -140,7 +141,7 @@ mod tests {
 The store uses 5.5 KiB of its quota of 5.5 KiB (100 %). A compaction would free ~1.5 KiB.
 Sizes with ~ are estimated from a sample, which can miss large values. --exact reads all of them.
 `stentorctl compaction now` discards the history of ALL keys, and `compaction 1h` all but an hour.
-The watchers of member c are missing: no answer.
+The watchers of member c are missing: no response.
 "#;
         assert_eq!(String::from_utf8(text).unwrap(), expected);
     }

@@ -1,11 +1,12 @@
 //! Formats watch responses.
 
+use prost::Message as _;
 use serde::Serialize;
 use stentor_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 
-use super::{Format, Printer, line, wire};
+use super::{Format, Printer, line};
 use crate::json;
 
 /// Returns `PUT`, `DELETE`, or the number of an event type from a later protocol version.
@@ -36,7 +37,7 @@ impl Printer {
                 }
             }),
             // Omit the watcher's id, which means nothing outside of this connection.
-            Format::Protobuf => wire(&WatchResponse { watch_id: 0, ..response.clone() }),
+            Format::Protobuf => WatchResponse { watch_id: 0, ..response.clone() }.encode_to_vec(),
             Format::Simple | Format::Table => response.events.iter().flat_map(|e| self.event(e)).collect(),
         }
     }

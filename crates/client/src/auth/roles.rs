@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::{
 };
 
 use crate::auth::Permission;
-use crate::transport::{Answered, Purpose, Retry};
+use crate::transport::{Completed, Purpose, Retry};
 use crate::{Client, ErrorKind, KeyRange, Result};
 
 impl Client {
@@ -26,8 +26,8 @@ impl Client {
     /// user is no administrator and does not have the role.
     pub async fn role_get(&self, name: impl Into<String>) -> Result<Vec<Permission>> {
         let request = AuthRoleGetRequest { role: name.into() };
-        let Answered { answer, connection, .. } = self.core.call(Purpose::Call, Retry::Always, request).await?;
-        let permissions = answer.perm.into_iter().map(|wire| Permission::read_wire(wire, &self.namespace));
+        let Completed { response, connection, .. } = self.core.call(Purpose::Call, Retry::Always, request).await?;
+        let permissions = response.perm.into_iter().map(|wire| Permission::read_wire(wire, &self.namespace));
         permissions.filter_map(Result::transpose).collect::<Result<_>>().map_err(|error| error.at(&connection.endpoint))
     }
 

@@ -25,7 +25,7 @@ pub struct AuthStatus {
 /// are the administrators. Once authentication is enabled, these methods need an administrator; `user_get` also works
 /// for the user itself, and `role_get` for its roles.
 ///
-/// Changes are not retried after a missing answer: they fail with [`Ambiguous`](ErrorKind::Ambiguous), and you can
+/// Changes are not retried after a missing response: they fail with [`Ambiguous`](ErrorKind::Ambiguous), and you can
 /// repeat them. Passwords are sent as they are, so use TLS.
 impl Client {
     /// Enables authentication: from now on, almost every call needs a user. Has no effect if it is enabled already.
@@ -53,7 +53,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`RootUserMissing`](ErrorKind::RootUserMissing) if there is no user `root` with the role `root`;
-    /// [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no answer arrived.
+    /// [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no response arrived.
     ///
     /// # Cancel safety
     /// If the future is dropped, authentication may or may not be enabled. The same applies to all changes.
@@ -65,7 +65,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`PermissionDenied`](ErrorKind::PermissionDenied) if the user is no administrator;
-    /// [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no answer arrived. The same applies to all changes.
+    /// [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no response arrived. The same applies to all changes.
     pub async fn auth_disable(&self) -> Result<()> {
         self.change(AuthDisableRequest {}).await
     }
@@ -75,8 +75,8 @@ impl Client {
     /// # Errors
     /// Returns [`Unsupported`](ErrorKind::Unsupported) from etcd 3.4, and the errors of a read.
     pub async fn auth_status(&self) -> Result<AuthStatus> {
-        let answer = self.read(AuthStatusRequest {}).await?;
-        Ok(AuthStatus { enabled: answer.enabled, revision: answer.auth_revision })
+        let response = self.read(AuthStatusRequest {}).await?;
+        Ok(AuthStatus { enabled: response.enabled, revision: response.auth_revision })
     }
 
     /// Adds a user that logs in with a password. It has no permissions until it is

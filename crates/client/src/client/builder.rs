@@ -40,7 +40,7 @@ pub struct ClientBuilder {
     pub(crate) credentials: Source,
     pub(crate) call_timeout: Option<Duration>,
     try_timeout: Duration,
-    pub(crate) waits_for_answers: bool,
+    pub(crate) waits_for_responses: bool,
     connect_timeout: Duration,
     keep_alive: (Duration, Duration),
     backoff: Backoff,
@@ -75,7 +75,7 @@ impl Client {
             credentials: Source::None,
             call_timeout: Some(Duration::from_secs(5)),
             try_timeout: Duration::from_secs(2),
-            waits_for_answers: false,
+            waits_for_responses: false,
             connect_timeout: Duration::from_secs(2),
             keep_alive: (MIN_PING_INTERVAL, Duration::from_secs(5)),
             backoff: Backoff::default(),
@@ -173,10 +173,10 @@ impl ClientBuilder {
     }
 
     /// Lets the call timeout limit only the time to reach a server. A request that was sent waits for as long as the
-    /// server answers [pings](Self::keep_alive). Use this for a client whose calls grow with the store, such as one that
-    /// deletes millions of keys. It notices a server that hangs much later.
-    pub fn wait_for_answers(mut self) -> Self {
-        self.waits_for_answers = true;
+    /// server responds to [pings](Self::keep_alive). Use this for a client whose calls grow with the store, such as one
+    /// that deletes millions of keys. It notices a server that hangs much later.
+    pub fn wait_for_responses(mut self) -> Self {
+        self.waits_for_responses = true;
         self
     }
 
@@ -188,7 +188,7 @@ impl ClientBuilder {
     }
 
     /// Sends an HTTP/2 ping every `interval` while a call or stream is open, and closes the connection if there is no
-    /// answer within `timeout`; 10 s and 5 s by default. Intervals below 10 s are raised to 10 s, since servers close
+    /// response within `timeout`; 10 s and 5 s by default. Intervals below 10 s are raised to 10 s, since servers close
     /// connections that ping too often. If one does so nevertheless, the client doubles the interval and logs one
     /// warning. Idle connections use TCP keepalive.
     pub fn keep_alive(mut self, interval: Duration, timeout: Duration) -> Self {
@@ -267,10 +267,10 @@ impl ClientBuilder {
 
     /// Lets the client move to any cluster that takes the place of its own, such as a restored etcd or an empty store.
     ///
-    /// A client belongs to the cluster that answers first. If only another one answers for 3 s, it moves there by default
-    /// only if that was restored from a backup of its own, which etcd doesn't tell. Otherwise calls and watches fail with
-    /// [`OtherCluster`](crate::ErrorKind::OtherCluster). With this option, a wrong address can send your writes to an
-    /// unrelated cluster.
+    /// A client belongs to the cluster that responds first. If only another one responds for 3 s, it moves there by
+    /// default only if that was restored from a backup of its own, which etcd doesn't tell. Otherwise calls and watches
+    /// fail with [`OtherCluster`](crate::ErrorKind::OtherCluster). With this option, a wrong address can send your
+    /// writes to an unrelated cluster.
     ///
     /// Either way, the client never moves to an endpoint that led only to another cluster while its own was serving.
     pub fn accept_replaced_cluster(mut self) -> Self {
@@ -329,9 +329,7 @@ impl ClientBuilder {
     pub fn build(self) -> Result<Client> {
         let (endpoints, dial) = self.dialling().map_err(|fault| Error::from_fault(&fault))?;
         let mut random = Random::seeded(self.seed.unwrap_or_else(Random::seed_of_system));
-        let backoff = self.backoff;
-        let try_timeout = self.try_timeout;
-        let observer = self.observer;
+        let ClientBuilder { backoff, try_timeout, successors, observer, .. } = self;
         let owner = Owner::new(self.runtime).map_err(|error| {
             Error::with(ErrorKind::Other, Reason::of(error).context("can't start the client's thread"))
         })?;
@@ -340,7 +338,7 @@ impl ClientBuilder {
             dial,
             backoff,
             try_timeout,
-            successors: self.successors,
+            successors,
             observer: observer.clone(),
             owner,
             token: Arc::default(),
@@ -349,9 +347,9 @@ impl ClientBuilder {
         Ok(Client::new(Core {
             auth: Arc::new(Auth::new(self.credentials, pool.clone(), backoff, random.fork())?),
             pool,
-            backoff: self.backoff,
+            backoff,
             call_timeout: self.call_timeout,
-            waits_for_answers: self.waits_for_answers,
+            waits_for_responses: self.waits_for_responses,
             random: Arc::new(Mutex::new(random)),
             observer,
             endpoint_sync: Arc::new(EndpointSync::new(self.sync_interval)),
@@ -362,12 +360,12 @@ impl ClientBuilder {
         }))
     }
 
-    /// Connects, and returns a client once an etcd-compatible server has answered and accepted the credentials. Waits
+    /// Connects, and returns a client once an etcd-compatible server has responded and accepted the credentials. Waits
     /// up to the call timeout for a server that is still starting.
     ///
     /// # Errors
     /// Returns the errors of [`build`](Self::build); [`Unavailable`](crate::ErrorKind::Unavailable) if no
-    /// etcd-compatible server answered within the call timeout, with a message that describes the actual response;
+    /// etcd-compatible server responded within the call timeout, with a message that describes the actual response;
     /// [`Tls`](crate::ErrorKind::Tls) if the servers are not trusted, or if only one side uses TLS;
     /// [`Unauthenticated`](crate::ErrorKind::Unauthenticated) if the credentials were refused.
     ///
@@ -386,7 +384,7 @@ debug_fields!(ClientBuilder {
     credentials,
     call_timeout,
     try_timeout,
-    waits_for_answers,
+    waits_for_responses,
     connect_timeout,
     keep_alive,
     backoff,

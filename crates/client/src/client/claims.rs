@@ -42,12 +42,12 @@ impl Claims {
         Claim { _head: queue.head.clone().lock_owned().await, queue }
     }
 
-    /// Like [`claim`](Self::claim), but gives up if no holder has [advanced](Claim::advance) for `patience`.
-    pub(crate) async fn claim_unless_stalled(&self, key: &Bytes, patience: Duration) -> Option<Claim> {
+    /// Like [`claim`](Self::claim), but gives up if no holder has [advanced](Claim::advance) for `timeout`.
+    pub(crate) async fn claim_unless_stalled(&self, key: &Bytes, timeout: Duration) -> Option<Claim> {
         let mut waiting = pin!(self.claim(key));
         let mut since = Instant::now();
         loop {
-            match timeout_at(since + patience, &mut waiting).await {
+            match timeout_at(since + timeout, &mut waiting).await {
                 Ok(claim) => return Some(claim),
                 Err(_) => since = self.queue(key).activity.last().filter(|last| *last > since)?,
             }

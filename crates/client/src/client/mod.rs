@@ -71,7 +71,7 @@ impl Client {
     ///
     /// let mut watch = client.watch(KeyRange::segment("/task/10.0.0.1")).prev_kv().await?;
     /// while let Some(item) = watch.next().await {
-    ///     // An error is the last item: nothing that a further try would mend.
+    ///     // An error is the last item: a retry would not help.
     ///     if let WatchItem::Events(batch) = item? {
     ///         for event in &batch {
     ///             println!("{:?} {:?}", event.kind(), event.kv().key());
@@ -116,9 +116,9 @@ impl Client {
     /// # async fn example(client: stentor_client::Client) -> stentor_client::Result<()> {
     /// use std::time::Duration;
     ///
-    /// let hurried = client.with_call_timeout(Duration::from_millis(300));
-    /// match hurried.put("/seen", "now").await {
-    ///     Err(error) if error.may_have_applied() => println!("sent, and no answer yet"),
+    /// let quick = client.with_call_timeout(Duration::from_millis(300));
+    /// match quick.put("/seen", "now").await {
+    ///     Err(error) if error.may_have_applied() => println!("sent, and no response yet"),
     ///     Err(error) => println!("not done: {error:#}"),
     ///     Ok(revision) => println!("done at revision {revision}"),
     /// }
@@ -185,11 +185,11 @@ impl Client {
     }
 
     /// Runs a small call that may be repeated.
-    pub(crate) async fn read<Q: Unary>(&self, request: Q) -> Result<Q::Answer> {
-        Ok(self.core.call(Purpose::Call, Retry::Always, request).await?.answer)
+    pub(crate) async fn read<Q: Unary>(&self, request: Q) -> Result<Q::Response> {
+        Ok(self.core.call(Purpose::Call, Retry::Always, request).await?.response)
     }
 
-    /// Runs a call that must not be applied twice, and whose answer only confirms it.
+    /// Runs a call that must not be applied twice, and whose response only confirms it.
     #[cfg(feature = "admin")]
     pub(crate) async fn change(&self, request: impl Unary) -> Result<()> {
         self.core.write(request).await.map(drop)

@@ -56,11 +56,11 @@ impl Member {
         let send = |channel, head: Request<()>| async move {
             Ok(stub!(MaintenanceClient<_>, channel).snapshot(head.map(|()| SnapshotRequest {})).await?.into_inner())
         };
-        let timeouts = self.core.timeouts().unlimited_answer();
+        let timeouts = self.core.timeouts().only_for_sending();
         let plan = Plan::new::<SnapshotRequest>(Purpose::Bulk, Retry::Always, timeouts);
-        let answered = self.core.call_with(plan, send, |_| None).await?;
-        let endpoint = answered.connection.endpoint;
-        let chunks = Box::pin(verified(answered.answer, endpoint.clone()));
+        let completed = self.core.call_with(plan, send, |_| None).await?;
+        let endpoint = completed.connection.endpoint;
+        let chunks = Box::pin(verified(completed.response, endpoint.clone()));
         Ok(Backup { chunks, endpoint, remaining: None, ended: false })
     }
 }

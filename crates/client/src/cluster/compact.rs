@@ -9,7 +9,7 @@ use crate::{Client, ErrorKind, Result, Revision};
 ///
 /// # Errors
 /// Returns [`Compacted`](crate::ErrorKind::Compacted) if a later revision was compacted before,
-/// [`FutureRevision`](crate::ErrorKind::FutureRevision), and the errors of a read. The call is retried if no answer
+/// [`FutureRevision`](crate::ErrorKind::FutureRevision), and the errors of a read. The call is retried if no response
 /// arrives.
 ///
 /// # Cancel safety
@@ -41,7 +41,7 @@ impl Compact {
     async fn send(self) -> Result<()> {
         let core = &self.client.core;
         let timeouts = core.timeouts();
-        let timeouts = if self.request.physical { timeouts.unlimited_answer() } else { timeouts };
+        let timeouts = if self.request.physical { timeouts.only_for_sending() } else { timeouts };
         match core.call_within(timeouts, Purpose::Call, Retry::Always, self.request).await {
             // Compacted by an earlier attempt, or by another client in the meantime.
             Err(error) if error.attempts() > 1 && error.kind() == ErrorKind::Compacted => Ok(()),

@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::{
 
 use crate::cluster::MemberId;
 use crate::keyspace::revision;
-use crate::transport::{Core, Purpose, Retry};
+use crate::transport::{Core, Purpose, Retry, Unary};
 use crate::{Client, Endpoint, Result, Revision};
 
 /// Single member of a cluster, for calls about it; see [`Client::member`]. Clones share its connections.
@@ -136,7 +136,7 @@ impl Client {
     /// Returns the disarmed alarms.
     ///
     /// # Errors
-    /// Returns the errors of a read; see [`Get`](crate::request::Get). The call is retried if no answer arrives.
+    /// Returns the errors of a read; see [`Get`](crate::request::Get). The call is retried if no response arrives.
     ///
     /// # Cancel safety
     /// If the future is dropped, the alarm may or may not have been disarmed.
@@ -147,8 +147,8 @@ impl Client {
     }
 
     async fn alarm(&self, request: AlarmRequest) -> Result<Vec<Alarm>> {
-        let answer = self.read(request).await?;
-        Ok(answer.alarms.into_iter().map(Alarm::read).collect())
+        let response = self.read(request).await?;
+        Ok(response.alarms.into_iter().map(Alarm::read).collect())
     }
 }
 
@@ -161,13 +161,13 @@ impl Member {
     /// Returns the version, size, leader and log position of the member.
     ///
     /// # Errors
-    /// Returns [`Unavailable`](crate::ErrorKind::Unavailable) if it did not answer in time.
+    /// Returns [`Unavailable`](crate::ErrorKind::Unavailable) if it did not respond in time.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn status(&self) -> Result<MemberStatus> {
-        let answer = self.core.call(Purpose::Call, Retry::Always, StatusRequest {}).await?.answer;
-        Ok(MemberStatus::read(answer))
+        let response = self.core.call(Purpose::Call, Retry::Always, StatusRequest {}).await?.response;
+        Ok(MemberStatus::read(response))
     }
 
     /// Returns a hash of the member's keys at a revision; [`Revision::ZERO`] for the latest. Members with equal history
@@ -190,14 +190,11 @@ impl Member {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn hash_kv(&self, at: Revision) -> Result<HashKv> {
-        let request = HashKvRequest { revision: at.get() };
-        let timeouts = self.core.timeouts().unlimited_answer();
-        let answered = self.core.call_within(timeouts, Purpose::Bulk, Retry::Always, request).await?;
-        let answer = answered.answer;
+        let response = self.call_slow(Retry::Always, HashKvRequest { revision: at.get() }).await?;
         Ok(HashKv {
-            hash: answer.hash,
-            revision: revision(answer.hash_revision),
-            compacted: Revision::new(answer.compact_revision).filter(|&at| at > Revision::ZERO),
+            hash: response.hash,
+            revision: revision(response.hash_revision),
+            compacted: Revision::new(response.compact_revision).filter(|&at| at > Revision::ZERO),
         })
     }
 
@@ -205,22 +202,20 @@ impl Member {
     /// requests meanwhile.
     ///
     /// # Errors
-    /// Returns [`Ambiguous`](crate::ErrorKind::Ambiguous) if the connection broke before the member answered. It may
+    /// Returns [`Ambiguous`](crate::ErrorKind::Ambiguous) if the connection broke before the member responded. It may
     /// still be defragmenting.
     ///
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn defragment(&self) -> Result<()> {
-        let request = DefragmentRequest {};
-        let timeouts = self.core.timeouts().unlimited_answer();
-        self.core.call_within(timeouts, Purpose::Bulk, Retry::IfNotApplied, request).await.map(drop)
+        self.call_slow(Retry::IfNotApplied, DefragmentRequest {}).await.map(drop)
     }
 
     /// Transfers leadership from this member to another one.
     ///
     /// # Errors
     /// Returns [`Unavailable`](crate::ErrorKind::Unavailable) if it is not the leader,
-    /// [`Ambiguous`](crate::ErrorKind::Ambiguous) if no answer arrived.
+    /// [`Ambiguous`](crate::ErrorKind::Ambiguous) if no response arrived.
     ///
     /// # Cancel safety
     /// If the future is dropped, the call may or may not have been applied.
@@ -228,28 +223,34 @@ impl Member {
         let request = MoveLeaderRequest { target_id: to.get() };
         self.core.write(request).await.map(drop)
     }
+
+    /// Runs a call whose work grows with the store. The call timeout limits only the time to reach the member.
+    pub(super) async fn call_slow<Q: Unary>(&self, retry: Retry, request: Q) -> Result<Q::Response> {
+        let timeouts = self.core.timeouts().only_for_sending();
+        Ok(self.core.call_within(timeouts, Purpose::Bulk, retry, request).await?.response)
+    }
 }
 
 impl MemberStatus {
-    fn read(answer: StatusResponse) -> MemberStatus {
-        let header = answer.header.unwrap_or_default();
+    fn read(response: StatusResponse) -> MemberStatus {
+        let header = response.header.unwrap_or_default();
         let size = |bytes: i64| u64::try_from(bytes).unwrap_or(0);
         MemberStatus {
             cluster: header.cluster_id,
             member: MemberId::new(header.member_id),
-            version: answer.version,
-            storage_version: Some(answer.storage_version).filter(|version| !version.is_empty()),
+            version: response.version,
+            storage_version: Some(response.storage_version).filter(|version| !version.is_empty()),
             revision: revision(header.revision),
-            db_size: size(answer.db_size),
-            db_size_in_use: size(answer.db_size_in_use),
-            db_size_quota: Some(size(answer.db_size_quota)).filter(|&quota| quota > 0),
-            leader: (answer.leader != 0).then_some(MemberId::new(answer.leader)),
-            raft_term: answer.raft_term,
-            raft_index: answer.raft_index,
-            raft_applied_index: answer.raft_applied_index,
-            is_learner: answer.is_learner,
-            errors: answer.errors,
-            downgrading_to: answer.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version),
+            db_size: size(response.db_size),
+            db_size_in_use: size(response.db_size_in_use),
+            db_size_quota: Some(size(response.db_size_quota)).filter(|&quota| quota > 0),
+            leader: (response.leader != 0).then_some(MemberId::new(response.leader)),
+            raft_term: response.raft_term,
+            raft_index: response.raft_index,
+            raft_applied_index: response.raft_applied_index,
+            is_learner: response.is_learner,
+            errors: response.errors,
+            downgrading_to: response.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version),
         }
     }
 }

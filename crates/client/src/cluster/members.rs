@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::{
 };
 
 use crate::awaitable::awaitable;
-use crate::transport::Answered;
+use crate::transport::Completed;
 use crate::{Client, Error, Result};
 
 /// Id of a member.
@@ -57,7 +57,7 @@ pub struct MemberList {
 /// Request to add a member; see [`Client::member_add`]. Await it to send it.
 ///
 /// # Errors
-/// Returns [`Ambiguous`](crate::ErrorKind::Ambiguous) if it was sent, but no answer arrived;
+/// Returns [`Ambiguous`](crate::ErrorKind::Ambiguous) if it was sent, but no response arrived;
 /// [`Other`](crate::ErrorKind::Other) with the server's message if the cluster can't add a member now.
 ///
 /// # Cancel safety
@@ -101,7 +101,7 @@ impl Client {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_remove(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
         let request = MemberRemoveRequest { id: id.get() };
-        Ok(infos(self.core.write(request).await?.answer.members))
+        Ok(infos(self.core.write(request).await?.response.members))
     }
 
     /// Changes the peer URLs of a member. Returns all members.
@@ -118,7 +118,7 @@ impl Client {
     ) -> Result<Vec<MemberInfo>> {
         let peer_ur_ls = peer_urls.into_iter().map(Into::into).collect();
         let request = MemberUpdateRequest { id: id.get(), peer_ur_ls };
-        Ok(infos(self.core.write(request).await?.answer.members))
+        Ok(infos(self.core.write(request).await?.response.members))
     }
 
     /// Promotes a learner that has caught up to a voting member. Returns all members.
@@ -130,7 +130,7 @@ impl Client {
     /// If the future is dropped, the call may or may not have been applied.
     pub async fn member_promote(&self, id: MemberId) -> Result<Vec<MemberInfo>> {
         let request = MemberPromoteRequest { id: id.get() };
-        Ok(infos(self.core.write(request).await?.answer.members))
+        Ok(infos(self.core.write(request).await?.response.members))
     }
 }
 
@@ -156,13 +156,13 @@ impl MemberAdd {
     }
 
     async fn send(self) -> Result<MemberAdded> {
-        let Answered { answer, connection, .. } = self.client.core.write(self.request).await?;
-        let Some(member) = answer.member else {
+        let Completed { response, connection, .. } = self.client.core.write(self.request).await?;
+        let Some(member) = response.member else {
             return Err(Error::unexpected("the response doesn't contain the added member")
                 .ambiguous()
                 .at(&connection.endpoint));
         };
-        Ok(MemberAdded { member: MemberInfo::read(member), members: infos(answer.members) })
+        Ok(MemberAdded { member: MemberInfo::read(member), members: infos(response.members) })
     }
 }
 

@@ -8,7 +8,7 @@ use stentor_proto::introspectionpb::{self, TopRequest};
 
 use crate::awaitable::awaitable;
 use crate::cluster::Member;
-use crate::transport::{Purpose, Retry};
+use crate::transport::Retry;
 use crate::{IntoBytes, Result};
 
 /// Request for the largest or busiest prefixes; see [`Member::top`]. Await it to send it.
@@ -88,7 +88,7 @@ pub struct PrefixUsage {
     pub writes_estimated: bool,
     /// Number of watchers on all members whose range lies within the prefix.
     pub watchers: u64,
-    /// True if there may be more watchers, for example because a member didn't answer.
+    /// True if there may be more watchers, for example because a member didn't respond.
     pub watchers_estimated: bool,
 }
 
@@ -140,14 +140,12 @@ impl Top {
     }
 
     async fn send(self) -> Result<Usage> {
-        let core = &self.member.core;
         // Even a sample walks all keys.
-        let timeouts = core.timeouts().unlimited_answer();
-        let answer = core.call_within(timeouts, Purpose::Bulk, Retry::Always, self.request).await?.answer;
+        let response = self.member.call_slow(Retry::Always, self.request).await?;
         Ok(Usage {
-            total: PrefixUsage::read(answer.total.unwrap_or_default()),
-            rows: answer.rows.into_iter().map(PrefixUsage::read).collect(),
-            refresh: Duration::from_millis(answer.refresh_ms),
+            total: PrefixUsage::read(response.total.unwrap_or_default()),
+            rows: response.rows.into_iter().map(PrefixUsage::read).collect(),
+            refresh: Duration::from_millis(response.refresh_ms),
         })
     }
 }

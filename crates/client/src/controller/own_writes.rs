@@ -1,4 +1,4 @@
-//! Tells the changes that a key's own runs have made from those that need another run. Free of I/O and clocks.
+//! Distinguishes a key's own writes from the changes that need another run. Free of I/O and clocks.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(super) struct OwnWrites {
     authors: HashMap<WriteId, Bytes>,
     expiries: VecDeque<(Instant, WriteId)>,
     /// The changes that have arrived for each running key. An event can overtake the response to its write, so they are
-    /// judged when the run ends.
+    /// classified when the run ends.
     undecided: HashMap<Bytes, Vec<WriteId>>,
 }
 
@@ -82,7 +82,7 @@ mod tests {
         assert!(!own.changed(&key, write(2)));
         assert!(!own.finished(&key, [2, 3, 4].map(write), now));
         assert!(!own.changed(&key, write(3)));
-        assert!(own.changed(&"b".into(), write(3)), "it is news for other keys");
+        assert!(own.changed(&"b".into(), write(3)), "other keys see it as a change");
         assert!(own.changed(&key, WriteId { client: 2, ..write(3) }), "the same revision of another store");
 
         own.started(key.clone());

@@ -56,14 +56,14 @@ enum Phase {
     },
 }
 
-/// How the schedule has learnt of a key.
+/// The source of a key in the schedule.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Found {
-    /// It existed at the beginning of a term, so an earlier process or another leader may have handled it.
+    /// The key existed at the beginning of a term, so an earlier process or another leader may have handled it.
     Listed,
-    /// It was created during this term, and no handler has seen it.
+    /// The key was created during this term, and no handler has seen it.
     Created,
-    /// It was handled in an earlier term, and is missing now.
+    /// The key was handled in an earlier term, and is missing now.
     Deleted,
 }
 

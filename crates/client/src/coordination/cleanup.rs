@@ -4,10 +4,10 @@ use bytes::Bytes;
 use tokio::time::{Duration, Instant, timeout_at};
 
 use crate::client::Claims;
-use crate::txn::{TxnAnswer, delete, get, key};
+use crate::txn::{CompletedTxn, delete, get, key};
 use crate::{Client, Error, ErrorKind, KeyRange, LeaseId, Result, Revision};
 
-/// Maximum time for which a request without an answer may still take effect. Servers give up after some seconds (etcd
+/// Maximum time for which a request without a response may still take effect. Servers give up after some seconds (etcd
 /// after 7 by default), but operating systems keep sending the data of a closed connection for about 100 s.
 pub(super) const MAX_REQUEST_DELAY: Duration = Duration::from_secs(120);
 
@@ -20,7 +20,7 @@ pub(super) struct Cleanup {
 
 /// Result of a deletion. The key doesn't exist any more.
 pub(super) struct Deletion {
-    /// True if this client deleted the key, possibly by an earlier attempt without an answer.
+    /// True if this client deleted the key, possibly by an earlier attempt without a response.
     pub(super) by_us: bool,
     /// A revision at which the key did not exist.
     pub(super) at: Revision,
@@ -43,8 +43,8 @@ impl Cleanup {
         };
         let unchanged = key(&self.key).create_revision().eq(created);
         let txn = self.client.txn().when(unchanged).then(delete(&self.key));
-        // Retried if no answer arrives. The key is gone afterwards, whichever attempt deleted it.
-        let TxnAnswer { outcome, maybe_applied_before, .. } = txn.send_guarded().await?;
+        // Retried if no response arrives. The key is gone afterwards, whichever attempt deleted it.
+        let CompletedTxn { outcome, maybe_applied_before, .. } = txn.send_guarded().await?;
         Ok(Deletion { by_us: outcome.succeeded || maybe_applied_before, at: outcome.revision })
     }
 

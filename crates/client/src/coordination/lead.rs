@@ -129,7 +129,7 @@ impl Term {
             Some(Err(error)) => {
                 tracing::info!(election = self.election, error = format_args!("{error:#}"), "not resigned yet")
             }
-            None => tracing::info!(election = self.election, "not resigned yet: no answer from a server"),
+            None => tracing::info!(election = self.election, "not resigned yet: no response from a server"),
         }
     }
 }

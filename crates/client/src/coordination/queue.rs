@@ -131,7 +131,7 @@ impl Ownership {
     /// Returns the key just before this one, and a revision at which it existed.
     async fn predecessor(&self) -> Result<Option<(Bytes, Revision)>> {
         let before = list(self.queue.clone()).created_before(self.created).newest_first().limit(1).keys_only();
-        // One transaction, so that the own key is known to exist at the revision at which it has no predecessor.
+        // Use one transaction, so that this key is known to exist at the revision at which it has no predecessor.
         let outcome = self.key.client.txn().then(get(self.key())).then(before).await?;
         match outcome.pair(0) {
             Some(own) if own.create_revision() == self.created => {}

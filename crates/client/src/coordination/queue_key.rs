@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::client::Claim;
 use crate::coordination::cleanup::{Cleanup, MAX_REQUEST_DELAY};
-use crate::txn::{TxnAnswer, each, get, key, list, put};
+use crate::txn::{CompletedTxn, each, get, key, list, put};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Lease, Ownership, Result, Revision};
 
 /// Behaviour if the queue is not empty.
@@ -70,14 +70,14 @@ impl QueueKey {
             .or_else(get(&self.key))
             .or_else(oldest);
         let sent = txn.send_guarded().await;
-        if sent.as_ref().map_or_else(Error::may_have_applied, |answer| answer.maybe_applied_before) {
+        if sent.as_ref().map_or_else(Error::may_have_applied, |response| response.maybe_applied_before) {
             // The key is missing again after it is deleted, so a delayed request could create it.
             self.cleanup.lock().delayed_until = Some(Instant::now() + MAX_REQUEST_DELAY);
         }
-        let TxnAnswer { outcome, endpoint, .. } = sent.map_err(lease_lost_if_not_found)?;
+        let CompletedTxn { outcome, endpoint, .. } = sent.map_err(lease_lost_if_not_found)?;
         let created = match outcome.pair(0) {
             _ if outcome.succeeded => outcome.revision,
-            // An earlier attempt without an answer has created the key, or an earlier holder could not delete it. No
+            // An earlier attempt without a response has created the key, or an earlier holder could not delete it. No
             // other task has claimed this name.
             Some(own) => {
                 self.created = Some(own.create_revision());

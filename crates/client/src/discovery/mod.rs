@@ -46,8 +46,8 @@ const QUEUED_CHANGES: usize = 1024;
 /// Timeout for connections to instances.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time without data after which a connection with open calls is checked by a ping, and the maximum time until the answer.
-/// Without pings, a call to a dead host would never end.
+/// Time without data after which a connection with open calls is checked by a ping, and the maximum time until the
+/// response. Without pings, a call to a dead host would never end.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -57,9 +57,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Waits until the instances are known, for as long as the store can't be reached.
 ///
 /// While calls are open and an instance sends nothing, the channel sends it an HTTP/2 ping every 30 seconds. If there is no
-/// answer within 5 seconds, the calls fail with `Unavailable`. Servers based on tonic accept these pings. The gRPC servers
-/// for Go, Java and C++ by default accept one every 5 minutes, and close the connection after a few more: calls that
-/// receive no data for about two minutes then fail. For such calls, allow the pings on the server (in Go with
+/// response within 5 seconds, the calls fail with `Unavailable`. Servers based on tonic accept these pings. The gRPC
+/// servers for Go, Java and C++ by default accept one every 5 minutes, and close the connection after a few more: calls
+/// that receive no data for about two minutes then fail. For such calls, allow the pings on the server (in Go with
 /// `keepalive.EnforcementPolicy`), or set a longer interval with [`channel_with`].
 ///
 /// # Errors
@@ -172,7 +172,7 @@ mod tests {
         let channel = endpoint(&instance).unwrap().connect_with_connector(connector).await.unwrap();
         let mut client = HealthClient::new(channel);
         let call = client.check(HealthCheckRequest::default());
-        let answer = tokio::time::timeout(Duration::from_secs(3600), call).await.expect("an answer");
-        assert_eq!(answer.unwrap_err().code(), tonic::Code::Unavailable);
+        let response = tokio::time::timeout(Duration::from_secs(3600), call).await.expect("a response");
+        assert_eq!(response.unwrap_err().code(), tonic::Code::Unavailable);
     }
 }

@@ -24,22 +24,23 @@ pub struct Follow<V = KeyValue> {
     client: Client,
     range: KeyRange,
     convert: Box<dyn Fn(KeyValue) -> V + Send + Sync>,
-    /// What the program knows from its last run, until the task starts.
+    /// The keys that the program knows from its last run. Kept until the task starts.
     saved: Option<Known>,
     prev_kv: bool,
     reports: Option<Feed<Report>>,
     updates: std::vec::IntoIter<(Update, Prev)>,
     prev: Prev,
-    patience: Patience,
+    retries: RetryPolicy,
 }
 
 /// The failures that are retried without telling the caller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Patience {
-    /// Only outages, so that a program with wrong settings fails at its start.
+enum RetryPolicy {
+    /// Only outages are retried, so that a program with wrong settings fails at its start.
     Starting,
-    /// Those that a watch waits for.
+    /// The failures that a watch retries too.
     Running,
+    /// All failures.
     Unlimited,
 }
 
@@ -89,7 +90,7 @@ impl<V> Follow<V> {
             reports: None,
             updates: Default::default(),
             prev: Prev::NotAsked,
-            patience: Patience::Starting,
+            retries: RetryPolicy::Starting,
         }
     }
 
@@ -128,7 +129,7 @@ impl<V> Follow<V> {
     /// Returns the next update. Without a server, it waits indefinitely.
     ///
     /// # Errors
-    /// Returns errors that need somebody's help, such as [`PermissionDenied`](crate::ErrorKind::PermissionDenied). The
+    /// Returns errors that need an operator, such as [`PermissionDenied`](crate::ErrorKind::PermissionDenied). The
     /// stream keeps its position and retries with backoff, so you may log the error and go on.
     ///
     /// It ends only after a permanent error: a closed client, a wrong password, an invalid range, or the position of
@@ -160,7 +161,7 @@ impl<V> Follow<V> {
                 update => take(update),
             }
         }
-        self.patience = Patience::Unlimited;
+        self.retries = RetryPolicy::Unlimited;
         Ok(())
     }
 
@@ -197,15 +198,15 @@ impl<V> Stream for Follow<V> {
             match ready!(self.reports().poll_next(cx)?) {
                 None => return Poll::Ready(None),
                 Some(Report::Updates(updates)) => self.updates = updates.into_iter(),
-                Some(Report::Watching(_)) => self.patience = self.patience.max(Patience::Running),
+                Some(Report::Watching(_)) => self.retries = self.retries.max(RetryPolicy::Running),
                 Some(Report::Interrupted { .. }) => {}
-                Some(Report::Failed(error)) => match self.patience {
+                Some(Report::Failed(error)) => match self.retries {
                     _ if error.is_retryable() => {}
-                    Patience::Running if error.is_recoverable() => {}
-                    Patience::Unlimited => {
+                    RetryPolicy::Running if error.is_recoverable() => {}
+                    RetryPolicy::Unlimited => {
                         tracing::warn!(error = format_args!("{error:#}"), "can't follow a range, and tries again")
                     }
-                    Patience::Starting | Patience::Running => return Poll::Ready(Some(Err(error))),
+                    RetryPolicy::Starting | RetryPolicy::Running => return Poll::Ready(Some(Err(error))),
                 },
             }
         }

@@ -1,4 +1,4 @@
-//! What the program has received, and how a list differs from it. Free of I/O.
+//! Tracks the keys that the program has received, and compares lists with them. Free of I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

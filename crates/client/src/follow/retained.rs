@@ -59,7 +59,7 @@ impl Task {
             plan.prefer = members.last().copied();
             match core.call_with(plan, send, |page| page.header).await {
                 Err(error) if error.kind() == ErrorKind::OutsideHistory && members.len() > 1 => members.pop(),
-                answered => return Ok(answered?.answer),
+                completed => return Ok(completed?.response),
             };
         }
     }

@@ -33,10 +33,10 @@ const SPREAD: Duration = Duration::from_secs(1);
 const SPREAD_PER_KEY: Duration = Duration::from_micros(200);
 
 /// Number of failed reads of retained history after which a gap is better than waiting. Outages don't count, since the
-/// server has answered a watch before each read.
+/// server has responded to a watch before each read.
 const RETAINED_TRIES: u32 = 12;
 
-/// What the task reports.
+/// A message from the task to its handle.
 pub(crate) enum Report {
     Updates(Vec<(Update, Prev)>),
     /// Changes arrive as they happen.

@@ -2,10 +2,10 @@ use stentor_proto::historypb::{ResolveRequest, ResolveResponse};
 
 use crate::history::Moment;
 use crate::keyspace::{KnownCluster, revision};
-use crate::transport::{Answered, Purpose, Retry, Unary};
+use crate::transport::{Completed, Purpose, Retry, Unary};
 use crate::{Client, Error, ErrorKind, Result};
 
-/// Calls of the history service that belong to one read, so that the same cluster must answer all of them.
+/// Calls of the history service that belong to one read, so that the same cluster must serve all of them.
 pub(super) struct Calls {
     pub(super) client: Client,
     pub(super) cluster: KnownCluster,
@@ -20,17 +20,18 @@ impl Calls {
         self.call(Purpose::Call, ResolveRequest { at: at.map(Moment::to_wire) }).await
     }
 
-    pub(super) async fn page<Q: Unary + Clone>(&mut self, request: &Q) -> Result<Q::Answer> {
+    pub(super) async fn page<Q: Unary + Clone>(&mut self, request: &Q) -> Result<Q::Response> {
         self.call(Purpose::Bulk, request.clone()).await
     }
 
-    async fn call<Q: Unary>(&mut self, purpose: Purpose, request: Q) -> Result<Q::Answer> {
+    async fn call<Q: Unary>(&mut self, purpose: Purpose, request: Q) -> Result<Q::Response> {
         let core = &self.client.core;
-        let Answered { answer, connection, .. } = core.call(purpose, Retry::Always, request).await.map_err(explain)?;
-        let header = Q::header(&answer).unwrap_or_default();
+        let Completed { response, connection, .. } =
+            core.call(purpose, Retry::Always, request).await.map_err(explain)?;
+        let header = Q::header(&response).unwrap_or_default();
         self.cluster.check(header.cluster_id).map_err(|error| error.at(&connection.endpoint))?;
         core.newest_revision.observe(revision(header.revision));
-        Ok(answer)
+        Ok(response)
     }
 }
 

@@ -69,7 +69,7 @@ use crate::Client;
 /// - [`OutsideHistory`](crate::ErrorKind::OutsideHistory) for a moment before the kept history, or for a revision that
 ///   the store has not reached.
 /// - [`Unsupported`](crate::ErrorKind::Unsupported) if the server is etcd, or a relay of etcd.
-/// - [`HistoryReset`](crate::ErrorKind::HistoryReset) if another cluster answers in the middle of a read.
+/// - [`HistoryReset`](crate::ErrorKind::HistoryReset) if another cluster responds in the middle of a read.
 #[derive(Clone, Debug)]
 pub struct History {
     client: Client,

@@ -3,7 +3,7 @@ use stentor_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 
 use crate::awaitable::awaitable;
 use crate::keyspace::revision;
-use crate::transport::{Answered, Purpose, Retry};
+use crate::transport::{Completed, Purpose, Retry};
 use crate::txn::{PutOp, delete_range, put};
 use crate::{Client, Deleted, Error, IntoBytes, KeyRange, KeyValue, LeaseId, Result, Revision};
 
@@ -12,7 +12,7 @@ use crate::{Client, Deleted, Error, IntoBytes, KeyRange, KeyValue, LeaseId, Resu
 /// # Errors
 /// Returns the errors of a read: [`PermissionDenied`](crate::ErrorKind::PermissionDenied),
 /// [`Compacted`](crate::ErrorKind::Compacted) and [`FutureRevision`](crate::ErrorKind::FutureRevision) with
-/// [`at`](Self::at), [`Unavailable`](crate::ErrorKind::Unavailable) if no endpoint answered in time.
+/// [`at`](Self::at), [`Unavailable`](crate::ErrorKind::Unavailable) if no endpoint responded in time.
 ///
 /// # Cancel safety
 /// Dropping the future cancels the request, which has no side effects.
@@ -26,8 +26,8 @@ pub struct Get {
 /// Put of one key; see [`Client::put`]. Await it to send it. It returns the revision of the write.
 ///
 /// # Errors
-/// Returns [`Ambiguous`](crate::ErrorKind::Ambiguous) if the put was sent, but no answer arrived. It is retried only if
-/// the previous attempt certainly had no effect. With all other errors, nothing was written:
+/// Returns [`Ambiguous`](crate::ErrorKind::Ambiguous) if the put was sent, but no response arrived. It is retried only
+/// if the previous attempt certainly had no effect. With all other errors, nothing was written:
 /// [`NoSpace`](crate::ErrorKind::NoSpace), [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound),
 /// [`KeyNotFound`](crate::ErrorKind::KeyNotFound) with [`ignore_value`](Self::ignore_value) or
 /// [`ignore_lease`](Self::ignore_lease), [`Unavailable`](crate::ErrorKind::Unavailable).
@@ -137,13 +137,13 @@ impl Get {
         self.request.key = namespace.key(self.request.key)?;
         let minimum = core.newest_revision.get();
         loop {
-            let Answered { answer, connection, .. } =
+            let Completed { response, connection, .. } =
                 core.call(Purpose::Call, Retry::Always, self.request.clone()).await?;
-            let header = answer.header.unwrap_or_default();
+            let header = response.header.unwrap_or_default();
             let at = revision(header.revision);
             if at >= minimum {
                 core.newest_revision.observe(at);
-                return Ok(answer.kvs.into_iter().next().map(|pair| namespace.pair(pair)));
+                return Ok(response.kvs.into_iter().next().map(|pair| namespace.pair(pair)));
             }
             if !self.request.serializable {
                 core.newest_revision.reset(at);
@@ -188,12 +188,12 @@ impl PutPrev {
         let request = client.namespace.put(op)?;
         #[cfg(feature = "controller")]
         let key = request.key.clone();
-        let answer = client.core.write(request).await?.answer;
-        let revision = revision(answer.header.unwrap_or_default().revision);
+        let response = client.core.write(request).await?.response;
+        let revision = revision(response.header.unwrap_or_default().revision);
         client.core.newest_revision.observe(revision);
         #[cfg(feature = "controller")]
         client.record_write(revision, [key]);
-        Ok(Written { revision, prev: answer.prev_kv.map(|pair| client.namespace.pair(pair)) })
+        Ok(Written { revision, prev: response.prev_kv.map(|pair| client.namespace.pair(pair)) })
     }
 }
 
@@ -208,8 +208,8 @@ impl Delete {
         let Delete { client, range, prev_kv } = self;
         if let [part] = &range.parts()[..] {
             let (key, range_end) = client.namespace.to_wire(part)?;
-            let answer = client.core.write(DeleteRangeRequest { key, range_end, prev_kv }).await?.answer;
-            let deleted = client.namespace.deleted(answer);
+            let response = client.core.write(DeleteRangeRequest { key, range_end, prev_kv }).await?.response;
+            let deleted = client.namespace.deleted(response);
             client.core.newest_revision.observe(deleted.revision);
             #[cfg(feature = "controller")]
             if deleted.count > 0 {

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::awaitable::awaitable;
 use crate::transport::within;
-use crate::txn::{PutOp, Txn, TxnAnswer, delete, get, key, put};
+use crate::txn::{CompletedTxn, PutOp, Txn, delete, get, key, put};
 use crate::{Client, Error, ErrorKind, IntoBytes, KeyValue, LeaseId, Result, Revision};
 
 /// Result of a conditional write.
@@ -119,7 +119,7 @@ impl ConditionalPut {
         self
     }
 
-    /// Retries the write, on another endpoint if possible, when no answer arrives. This is safe because the condition
+    /// Retries the write, on another endpoint if possible, when no response arrives. This is safe because the condition
     /// can be met by at most one attempt.
     ///
     /// If a retry finds the key changed, it is unknown whether the earlier attempt or another client changed it, and
@@ -162,7 +162,7 @@ impl ConditionalPut {
 }
 
 impl ConditionalDelete {
-    /// Retries the deletion when no answer arrives; see [`ConditionalPut::retry_guarded`]. If a retry finds the key
+    /// Retries the deletion when no response arrives; see [`ConditionalPut::retry_guarded`]. If a retry finds the key
     /// missing, the call fails with [`Ambiguous`](ErrorKind::Ambiguous), because another client may have deleted it.
     pub fn retry_guarded(mut self) -> Self {
         self.retry = true;
@@ -187,7 +187,7 @@ impl ConditionalDelete {
 
 /// Runs the transaction. `decide` derives the result of an earlier attempt from the current pair.
 async fn swap(txn: Txn, retry: bool, decide: impl FnOnce(&Option<KeyValue>) -> Option<Swap>) -> Result<Swap> {
-    let TxnAnswer { outcome, maybe_applied_before, endpoint } =
+    let CompletedTxn { outcome, maybe_applied_before, endpoint } =
         if retry { txn.send_guarded().await? } else { txn.send_once().await? };
     if outcome.succeeded {
         return Ok(Swap::Done(outcome.revision));
@@ -196,7 +196,7 @@ async fn swap(txn: Txn, retry: bool, decide: impl FnOnce(&Option<KeyValue>) -> O
     if !maybe_applied_before {
         return Ok(Swap::Lost(now));
     }
-    let text = "the key is changed: by a sending without an answer, or by somebody else";
+    let text = "the key was changed, by an attempt without a response or by another client";
     decide(&now).ok_or_else(|| Error::with(ErrorKind::Ambiguous, text).at(&endpoint))
 }
 

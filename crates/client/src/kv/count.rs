@@ -40,8 +40,8 @@ impl Count {
         ReadPoint::with_retries(self.at, async |mut point| {
             let mut count = 0;
             for part in self.range.parts() {
-                let answer = point.range(&self.client, &part, options.clone()).await?;
-                count += u64::try_from(answer.count).unwrap_or(0);
+                let response = point.range(&self.client, &part, options.clone()).await?;
+                count += u64::try_from(response.count).unwrap_or(0);
             }
             Ok(count)
         })

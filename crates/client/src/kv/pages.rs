@@ -15,14 +15,14 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use crate::kv::read_point::ReadPoint;
-use crate::transport::{Answered, Plan, Purpose, Retry, grpc, runtime};
+use crate::transport::{Completed, Plan, Purpose, Retry, grpc, runtime};
 use crate::{Client, Error, ErrorKind, KeyRange, KeyValue, Listing, Result, Revision};
 
 /// Stream of the pages of a list; see [`ListBuilder::pages`](crate::request::ListBuilder::pages). Use it as a
 /// [`Stream`] or call [`next`](Self::next).
 #[must_use = "pages are read when they are asked for"]
 pub struct Pages {
-    /// Its limits shrink while the list is read: `limit` counts only the remaining pairs.
+    /// The limits shrink while the list is read: `limit` counts only the remaining pairs.
     options: ListOptions,
     /// Unread parts of the range, in ascending order.
     rest: VecDeque<KeyInterval>,
@@ -33,7 +33,7 @@ pub struct Pages {
     /// True if the limit has left out pairs.
     has_more: bool,
     /// Task that reads a page. It makes progress even if the program polls something else meanwhile.
-    pending: Option<AbortOnDropHandle<PageAnswer>>,
+    pending: Option<AbortOnDropHandle<PageResult>>,
 }
 
 /// Options of a list.
@@ -72,7 +72,7 @@ struct PageRequest {
     entries: usize,
 }
 
-type PageAnswer = Result<Answered<RangeResponse>>;
+type PageResult = Result<Completed<RangeResponse>>;
 
 /// Size of the first page, before the size of the pairs is known.
 const FIRST_PAGE_ENTRIES: usize = 100;
@@ -113,8 +113,8 @@ impl Pages {
     pub(crate) async fn read(mut self) -> Result<Listing> {
         let mut pairs = Vec::new();
         while let Some(request) = self.next_request() {
-            let answered = request.send().await;
-            if let Some(page) = self.accept(answered) {
+            let completed = request.send().await;
+            if let Some(page) = self.accept(completed) {
                 pairs.extend(page?);
             }
         }
@@ -135,11 +135,11 @@ impl Pages {
         fitting.min(self.options.limit).clamp(1, self.options.page_entries)
     }
 
-    /// Processes an answer and returns its page, or `None` if the request must be repeated.
-    fn accept(&mut self, answered: PageAnswer) -> Option<Result<Vec<KeyValue>>> {
+    /// Processes a response and returns its page, or `None` if the request must be repeated.
+    fn accept(&mut self, completed: PageResult) -> Option<Result<Vec<KeyValue>>> {
         let client = &self.options.client;
         let entries = self.next_entries();
-        let answer = match self.point.check(client, answered) {
+        let response = match self.point.check(client, completed) {
             // Some servers and proxies have a limit for the size of responses.
             Err(error) if error.kind() == ErrorKind::TooLarge && entries > 1 => {
                 self.options.page_entries = entries / 2;
@@ -149,13 +149,13 @@ impl Pages {
                 self.rest.clear();
                 return Some(Err(error));
             }
-            Ok(answer) => answer,
+            Ok(response) => response,
         };
-        let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        self.pair_bytes = bytes.checked_div(answer.kvs.len()).or(self.pair_bytes);
-        let mut pairs = client.namespace.pairs(answer.kvs);
+        let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        self.pair_bytes = bytes.checked_div(response.kvs.len()).or(self.pair_bytes);
+        let mut pairs = client.namespace.pairs(response.kvs);
         let part = self.rest.pop_front();
-        if answer.more {
+        if response.more {
             let (Some(part), Some(last)) = (part, pairs.last()) else {
                 self.rest.clear();
                 return Some(Err(Error::with(ErrorKind::Protocol, "an empty page that is not the last one")));
@@ -163,7 +163,7 @@ impl Pages {
             self.rest.push_front(after(last.key(), &part));
         }
         // If the limit is reached at the end of a part, one pair of the next shows whether there are more.
-        self.has_more = pairs.len() + usize::from(answer.more) > self.options.limit;
+        self.has_more = pairs.len() + usize::from(response.more) > self.options.limit;
         pairs.truncate(self.options.limit);
         self.options.limit -= pairs.len();
         if self.has_more {
@@ -174,7 +174,7 @@ impl Pages {
 }
 
 impl PageRequest {
-    async fn send(self) -> PageAnswer {
+    async fn send(self) -> PageResult {
         let (key, range_end) = self.client.namespace.to_wire(&self.part)?;
         let request = RangeRequest { key, range_end, ..self.options };
         let tries = AtomicU32::new(0);
@@ -217,13 +217,13 @@ impl Stream for Pages {
                     (Some(_), Err(error)) => return Poll::Ready(self.accept(Err(error))),
                 },
             };
-            let Poll::Ready(answered) = Pin::new(&mut task).poll(cx) else {
+            let Poll::Ready(completed) = Pin::new(&mut task).poll(cx) else {
                 self.pending = Some(task);
                 return Poll::Pending;
             };
             // The runtime of the task has shut down.
-            let answered = answered.unwrap_or_else(|_| Err(Error::closed()));
-            if let Some(page) = self.accept(answered) {
+            let completed = completed.unwrap_or_else(|_| Err(Error::closed()));
+            if let Some(page) = self.accept(completed) {
                 return Poll::Ready(Some(page));
             }
         }

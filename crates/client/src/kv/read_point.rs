@@ -4,7 +4,7 @@ use stentor_proto::KeyInterval;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use crate::keyspace::{KnownCluster, revision};
-use crate::transport::{Answered, Purpose, Retry};
+use crate::transport::{Completed, Purpose, Retry};
 use crate::{Client, Error, ErrorKind, Listing, Pages, Result, Revision};
 
 /// Point in the history of a store: a revision, and the cluster to which it belongs. A [`Revision`] alone converts to a
@@ -13,13 +13,13 @@ use crate::{Client, Error, ErrorKind, Listing, Pages, Result, Revision};
 pub struct ReadPoint {
     /// Zero for the newest revision.
     pub(crate) revision: Revision,
-    /// Unknown until the first answer.
+    /// Unknown until the first response.
     pub(crate) cluster: KnownCluster,
 }
 
 #[cfg(feature = "raw")]
 impl ReadPoint {
-    /// Creates a point in the history of a known cluster. If another cluster answers, a read or watch from there fails
+    /// Creates a point in the history of a known cluster. If another cluster responds, a read or watch from there fails
     /// with [`HistoryReset`](ErrorKind::HistoryReset).
     pub fn in_cluster(revision: Revision, cluster_id: u64) -> ReadPoint {
         ReadPoint { revision, cluster: KnownCluster::new(cluster_id) }
@@ -73,7 +73,7 @@ impl ReadPoint {
         read(revision.into()).await
     }
 
-    /// Sends a range request that has a small answer.
+    /// Sends a range request that has a small response.
     pub(crate) async fn range(
         &mut self,
         client: &Client,
@@ -82,28 +82,28 @@ impl ReadPoint {
     ) -> Result<RangeResponse> {
         let (key, range_end) = client.namespace.to_wire(part)?;
         let request = RangeRequest { key, range_end, revision: self.revision.get(), ..options };
-        let answered = client.core.call(Purpose::Call, Retry::Always, request).await;
-        self.check(client, answered)
+        let completed = client.core.call(Purpose::Call, Retry::Always, request).await;
+        self.check(client, completed)
     }
 
-    /// Returns the answer if it comes from the same history as the previous ones.
+    /// Returns the response if it comes from the same history as the previous ones.
     pub(crate) fn check(
         &mut self,
         client: &Client,
-        answered: Result<Answered<RangeResponse>>,
+        completed: Result<Completed<RangeResponse>>,
     ) -> Result<RangeResponse> {
-        let Answered { answer, connection, .. } = answered.map_err(|error| self.explain(error))?;
-        let header = answer.header.unwrap_or_default();
+        let Completed { response, connection, .. } = completed.map_err(|error| self.explain(error))?;
+        let header = response.header.unwrap_or_default();
         self.cluster.check(header.cluster_id).map_err(|error| error.at(&connection.endpoint))?;
         let at = revision(header.revision);
         client.core.newest_revision.observe(at);
         if self.revision == Revision::ZERO {
             self.revision = at;
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Converts the error if the store doesn't know the revision of an earlier answer: it was replaced.
+    /// Converts the error if the store doesn't know the revision of an earlier response: it was replaced.
     fn explain(&self, error: Error) -> Error {
         if error.kind() != ErrorKind::FutureRevision || !self.cluster.is_known() {
             return error;

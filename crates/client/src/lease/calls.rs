@@ -12,15 +12,15 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use crate::awaitable::awaitable;
-use crate::transport::{Answered, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub};
+use crate::transport::{Completed, Core, Plan, Purpose, Retry, Timeouts, bounded, require_leader, stub};
 use crate::{Client, Error, LeaseId, Result};
 
 /// Request for a new lease; see [`Client::lease_grant`]. Await it to send it.
 ///
 /// # Errors
 /// Returns [`InvalidArgument`](crate::ErrorKind::InvalidArgument) for a TTL that is too large,
-/// [`NoSpace`](crate::ErrorKind::NoSpace), or [`Unavailable`](crate::ErrorKind::Unavailable). If no answer arrives, the
-/// call is retried, since an unused lease expires. With an [`id`](Self::id), it fails with
+/// [`NoSpace`](crate::ErrorKind::NoSpace), or [`Unavailable`](crate::ErrorKind::Unavailable). If no response arrives,
+/// the call is retried, since an unused lease expires. With an [`id`](Self::id), it fails with
 /// [`Ambiguous`](crate::ErrorKind::Ambiguous) instead, and with [`Other`](crate::ErrorKind::Other) if the id is in use.
 ///
 /// # Cancel safety
@@ -96,7 +96,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`LeaseNotFound`](crate::ErrorKind::LeaseNotFound) if the lease doesn't exist, or
-    /// [`Ambiguous`](crate::ErrorKind::Ambiguous) if the request was sent, but no answer arrived.
+    /// [`Ambiguous`](crate::ErrorKind::Ambiguous) if the request was sent, but no response arrived.
     ///
     /// # Cancel safety
     /// If the future is dropped, the lease may or may not have been revoked.
@@ -107,7 +107,7 @@ impl Client {
     /// Renews a lease once and returns its new time to live, or `None` if it doesn't exist or has expired.
     ///
     /// # Errors
-    /// Returns the errors of a read; see [`Get`](crate::request::Get). The call is retried if no answer arrives.
+    /// Returns the errors of a read; see [`Get`](crate::request::Get). The call is retried if no response arrives.
     ///
     /// # Cancel safety
     /// If the future is dropped, the lease may or may not have been renewed.
@@ -131,8 +131,8 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future cancels the request, which has no side effects.
     pub async fn lease_list(&self) -> Result<Vec<LeaseId>> {
-        let answer = self.read(LeaseLeasesRequest {}).await?;
-        Ok(answer.leases.into_iter().filter_map(|lease| LeaseId::new(lease.id)).collect())
+        let response = self.read(LeaseLeasesRequest {}).await?;
+        Ok(response.leases.into_iter().filter_map(|lease| LeaseId::new(lease.id)).collect())
     }
 }
 
@@ -147,16 +147,16 @@ impl LeaseGrant {
         Ok(self.grant().await?.0)
     }
 
-    /// Grants the lease. Also returns when the answered request was sent.
+    /// Grants the lease. Also returns when the successful request was sent.
     pub(super) async fn grant(self) -> Result<(Granted, Instant)> {
         let retry = if self.request.id == 0 { Retry::Always } else { Retry::IfNotApplied };
-        let Answered { answer, connection, sent, .. } =
+        let Completed { response, connection, sent, .. } =
             self.client.core.call(Purpose::Lease, retry, self.request).await?;
-        let id = LeaseId::new(answer.id).ok_or_else(|| {
+        let id = LeaseId::new(response.id).ok_or_else(|| {
             let error = Error::unexpected("the granted lease has no ID").at(&connection.endpoint);
             if retry == Retry::Always { error } else { error.ambiguous() }
         })?;
-        Ok((Granted { id, ttl: from_seconds(answer.ttl) }, sent))
+        Ok((Granted { id, ttl: from_seconds(response.ttl) }, sent))
     }
 }
 
@@ -168,15 +168,15 @@ impl TimeToLive {
     }
 
     async fn send(self) -> Result<Option<LeaseInfo>> {
-        let answer = self.client.read(self.request).await?;
+        let response = self.client.read(self.request).await?;
         // A missing lease has a TTL of -1. The remaining time of an expiring one can be negative.
-        let (Some(id), true) = (LeaseId::new(answer.id), answer.granted_ttl > 0) else { return Ok(None) };
+        let (Some(id), true) = (LeaseId::new(response.id), response.granted_ttl > 0) else { return Ok(None) };
         let namespace = &self.client.namespace;
         Ok(Some(LeaseInfo {
             id,
-            remaining: from_seconds(answer.ttl),
-            granted: from_seconds(answer.granted_ttl),
-            keys: answer.keys.iter().filter_map(|key| namespace.seen(key)).collect(),
+            remaining: from_seconds(response.ttl),
+            granted: from_seconds(response.granted_ttl),
+            keys: response.keys.iter().filter_map(|key| namespace.seen(key)).collect(),
         }))
     }
 }
@@ -185,7 +185,7 @@ impl TimeToLive {
 pub(super) struct Renewed {
     /// Zero if the lease doesn't exist.
     pub(super) ttl: Duration,
-    /// Time at which the answered request was sent.
+    /// Time at which the successful request was sent.
     pub(super) sent: Instant,
 }
 
@@ -197,12 +197,12 @@ impl Core {
         let send = |channel, head: Request<()>| async move {
             let mut requests = head.map(|()| tokio_stream::once(request));
             require_leader(&mut requests);
-            let mut answers = stub!(LeaseClient<_>, channel).lease_keep_alive(requests).await?.into_inner();
-            answers.message().await?.ok_or_else(|| Status::internal("the server ended the stream of renewals"))
+            let mut responses = stub!(LeaseClient<_>, channel).lease_keep_alive(requests).await?.into_inner();
+            responses.message().await?.ok_or_else(|| Status::internal("the server ended the stream of renewals"))
         };
         let plan = Plan::new::<LeaseKeepAliveRequest>(Purpose::Lease, Retry::Always, timeouts);
-        let Answered { answer, sent, .. } = self.call_with(plan, send, |answer| answer.header).await?;
-        Ok(Renewed { ttl: from_seconds(answer.ttl), sent })
+        let Completed { response, sent, .. } = self.call_with(plan, send, |response| response.header).await?;
+        Ok(Renewed { ttl: from_seconds(response.ttl), sent })
     }
 
     pub(super) async fn revoke(&self, lease: LeaseId) -> Result<()> {

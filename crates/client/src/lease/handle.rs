@@ -17,10 +17,10 @@ use crate::{Client, Error, ErrorKind, Granted, LeaseId, LeaseLoss, LeaseState, R
 
 /// Lease that renews itself; see [`Client::lease`]. Clones refer to the same lease.
 ///
-/// A background task renews it about three times per TTL, through any member that answers and on a separate connection.
-/// Dropping the last clone revokes the lease in the background, without a guarantee; [`revoke`](Self::revoke) waits
-/// until that is done, and [`Client::close`] until all leases of the client are. If the program dies, the lease
-/// expires.
+/// A background task renews it about three times per TTL, through any member that responds and on a separate
+/// connection. Dropping the last clone revokes the lease in the background, without a guarantee;
+/// [`revoke`](Self::revoke) waits until that is done, and [`Client::close`] until all leases of the client are. If the
+/// program dies, the lease expires.
 ///
 /// If another client revokes the lease, [`state`](Self::state) reports this only after the next renewal.
 #[derive(Clone)]

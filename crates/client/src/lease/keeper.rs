@@ -42,9 +42,9 @@ impl Keeper {
         let validity = watch::Sender::new(renewal.validity());
         let (sender, revoke_requested) = watch::channel(false);
         let keeper = KeeperHandle { validity: validity.subscribe(), revoke_requested: sender };
-        // If a member doesn't answer, there must be time to try several others.
-        let patience = core.pool.try_timeout().min((granted.ttl / 10).max(SHORTEST_TRY));
-        let timeouts = Timeouts { call: Some(granted.ttl.max(patience)), limit: Limit::Whole, patience };
+        // If a member doesn't respond, there must be time to try several others.
+        let silence = core.pool.try_timeout().min((granted.ttl / 10).max(SHORTEST_TRY));
+        let timeouts = Timeouts { call: Some(granted.ttl.max(silence)), limit: Limit::Whole, silence };
         let pauses = core.backoff.start();
         (Keeper { core, id: granted.id, timeouts, pauses, renewal, validity, revoke_requested, _guard: guard }, keeper)
     }
@@ -94,7 +94,7 @@ impl Keeper {
         match renewed {
             Ok(Renewed { ttl, sent }) => {
                 self.pauses.reset();
-                self.renewal.answered(sent, ttl);
+                self.renewal.confirmed(sent, ttl);
             }
             Err(error) if error.kind() == ErrorKind::LeaseNotFound => self.renewal.lost(LeaseLoss::Gone),
             Err(error) => {

@@ -126,7 +126,7 @@ impl Renewal {
     }
 
     /// Records the response to a renewal. A TTL of zero means that the lease doesn't exist.
-    pub(super) fn answered(&mut self, sent: Instant, ttl: Duration) {
+    pub(super) fn confirmed(&mut self, sent: Instant, ttl: Duration) {
         self.under_way = false;
         if self.validity.phase != Phase::Kept {
             return;
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(renewal.tick(due), Tick { send: true, report_doubt: false });
         assert_eq!(renewal.tick(due), Tick::default(), "a renewal is already in flight");
         assert_eq!(renewal.wake(), Some(start + TTL), "the lease becomes doubtful at that time");
-        renewal.answered(due, TTL);
+        renewal.confirmed(due, TTL);
         let next = renewal.wake().unwrap();
         assert!(next > due + seconds(9) && next <= due + seconds(10));
         // Two leases granted in the same second are renewed at different times.
@@ -214,16 +214,16 @@ mod tests {
         );
         assert!(!alive(&renewal, start + TTL), "the lease may expire exactly at its deadline");
         renewal.tick(start + seconds(10));
-        // The answer took 15 s. The TTL counts from when the renewal was sent.
-        renewal.answered(start + seconds(10), TTL);
+        // The response took 15 s. The TTL counts from when the renewal was sent.
+        renewal.confirmed(start + seconds(10), TTL);
         assert!(alive(&renewal, start + seconds(39)) && !alive(&renewal, start + seconds(40)));
-        // The answer to an older renewal doesn't shorten the lease.
-        renewal.answered(start + seconds(5), TTL);
+        // The response to an older renewal doesn't shorten the lease.
+        renewal.confirmed(start + seconds(5), TTL);
         assert!(alive(&renewal, start + seconds(39)));
     }
 
     #[test]
-    fn an_unanswered_lease_becomes_doubtful_and_reports_it_once() {
+    fn an_unconfirmed_lease_becomes_doubtful_and_reports_it_once() {
         let start = Instant::now();
         let mut renewal = granted(start);
         let mut now = renewal.wake().unwrap();
@@ -236,19 +236,19 @@ mod tests {
         assert_eq!(renewal.tick(now), Tick { send: false, report_doubt: true });
         assert_eq!(renewal.validity().state(now), LeaseState::Doubtful);
         assert_eq!(renewal.tick(now + seconds(1)), Tick::default());
-        assert_eq!(renewal.wake(), None, "nothing to do until the renewal is answered");
+        assert_eq!(renewal.wake(), None, "nothing to do until the renewal is confirmed");
         // The lease was alive throughout.
-        renewal.answered(now, TTL);
+        renewal.confirmed(now, TTL);
         assert!(alive(&renewal, now + seconds(29)));
         assert_eq!(renewal.tick(now + TTL), Tick { send: true, report_doubt: true });
     }
 
     #[test]
-    fn a_late_renewal_answer_leaves_the_lease_doubtful() {
+    fn a_late_renewal_response_leaves_the_lease_doubtful() {
         let start = Instant::now();
         let mut renewal = granted(start);
         renewal.tick(start + seconds(10));
-        renewal.answered(start + seconds(10), TTL);
+        renewal.confirmed(start + seconds(10), TTL);
         // A program that was suspended for long sees the doubt immediately, even if the task has not run yet.
         assert_eq!(renewal.validity().state(start + seconds(3600)), LeaseState::Doubtful);
     }
@@ -258,9 +258,9 @@ mod tests {
         let start = Instant::now();
         let mut renewal = granted(start);
         renewal.tick(start + seconds(10));
-        renewal.answered(start + seconds(10), Duration::ZERO);
+        renewal.confirmed(start + seconds(10), Duration::ZERO);
         assert_eq!(renewal.validity().state(start + seconds(10)), LeaseState::Lost(LeaseLoss::Gone));
-        renewal.answered(start + seconds(11), TTL);
+        renewal.confirmed(start + seconds(11), TTL);
         renewal.lost(LeaseLoss::Revoked);
         assert_eq!(renewal.validity().state(start + seconds(11)), LeaseState::Lost(LeaseLoss::Gone));
         assert_eq!((renewal.wake(), renewal.tick(start + TTL)), (None, Tick::default()));
@@ -273,7 +273,7 @@ mod tests {
         renewal.tick(start + seconds(10));
         renewal.ending();
         assert_eq!(renewal.validity().state(start + seconds(10)), LeaseState::Doubtful);
-        renewal.answered(start + seconds(10), TTL);
+        renewal.confirmed(start + seconds(10), TTL);
         assert_eq!(renewal.validity().state(start + seconds(10)), LeaseState::Doubtful);
         assert_eq!(renewal.wake(), None);
         renewal.lost(LeaseLoss::Revoked);

@@ -67,12 +67,12 @@ impl Client {
     /// Connects with the timeouts, pings, credentials, TLS settings and connector of a builder. Its other settings are
     /// ignored.
     ///
-    /// Uses the first endpoint that answers, in the given order. A broken connection is reopened to the same endpoint
+    /// Uses the first endpoint that responds, in the given order. A broken connection is reopened to the same endpoint
     /// by the next call.
     ///
     /// # Errors
     /// Returns [`Error::NoEndpoint`], [`Error::InvalidEndpoint`], [`Error::Name`] or [`Error::Settings`] if the
-    /// configuration is invalid; [`Error::Unreachable`] if no endpoint answered; [`Error::Tls`] if one side didn't
+    /// configuration is invalid; [`Error::Unreachable`] if no endpoint responded; [`Error::Tls`] if one side didn't
     /// trust the other; [`Error::Credentials`] if the source of credentials failed; or the server's error if it refused
     /// the credentials.
     pub async fn connect_with(builder: ClientBuilder) -> Result<Client> {
@@ -113,9 +113,9 @@ impl Client {
     /// # Errors
     /// See [`Error`], and [`Error::may_have_applied`] for writes. etcd refuses Stentor's own methods with
     /// [`Error::Server`] and code 12.
-    pub async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Answer> {
-        let answer = self.exchange(Q::PATH, request.encoded_len(), Arc::new(request)).await?;
-        grpc::decode(answer).map_err(|status| self.error(&status))
+    pub async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response> {
+        let response = self.exchange(Q::PATH, request.encoded_len(), Arc::new(request)).await?;
+        grpc::decode(response).map_err(|status| self.error(&status))
     }
 
     fn exchange(&self, path: &'static str, bytes: usize, request: Arc<dyn AnyRequest>) -> BoxFuture<'_, Result<Bytes>> {
@@ -133,7 +133,7 @@ impl Client {
         })
     }
 
-    /// Connects to the first endpoint that answers. If one is slow, the next is tried in parallel.
+    /// Connects to the first endpoint that responds. If one is slow, the next is tried in parallel.
     fn open(builder: &ClientBuilder) -> BoxFuture<'_, Result<Client>> {
         Box::pin(async move {
             let (endpoints, dial) = builder.dialling()?;
@@ -144,7 +144,7 @@ impl Client {
                 Ok(Client {
                     endpoint,
                     opened: Arc::new(opened),
-                    call_timeout: builder.call_timeout.filter(|_| !builder.waits_for_answers),
+                    call_timeout: builder.call_timeout.filter(|_| !builder.waits_for_responses),
                     token: None,
                     max_request_bytes: NO_LIMIT,
                     max_response_bytes: NO_LIMIT,
@@ -162,7 +162,7 @@ impl Client {
             Some(Secret(SecretKind::Password { user: name, password })) => {
                 match self.call(AuthenticateRequest { name, password }).await {
                     Err(Error::Etcd(EtcdError::AuthNotEnabled)) => return Ok(None),
-                    answer => answer?.token,
+                    response => response?.token,
                 }
             }
         };
@@ -178,8 +178,8 @@ impl Client {
         request
     }
 
-    async fn in_time<T>(&self, answer: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
-        within(self.call_timeout, answer).await.ok_or(Error::DeadlineExceeded)?.map_err(|status| self.error(&status))
+    async fn in_time<T>(&self, response: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
+        within(self.call_timeout, response).await.ok_or(Error::DeadlineExceeded)?.map_err(|status| self.error(&status))
     }
 
     fn error(&self, status: &Status) -> Error {

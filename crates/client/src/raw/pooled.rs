@@ -37,7 +37,7 @@ impl PooledChannel {
         &self.connection.endpoint
     }
 
-    /// Returns the id of the cluster that the client uses by now; 0 if no answer has named one.
+    /// Returns the id of the cluster that the client uses by now; 0 if no response has named one.
     pub fn cluster_id(&self) -> u64 {
         self.pool.identity().cluster()
     }
@@ -53,7 +53,7 @@ impl PooledChannel {
         self.connection.state.has_ended_at(self.writes)
     }
 
-    /// Records that the endpoint has answered a call.
+    /// Records that the endpoint has responded to a call.
     pub fn succeeded(&self) {
         self.pool.succeeded(&self.connection);
     }

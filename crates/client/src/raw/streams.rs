@@ -43,8 +43,8 @@ impl Client {
     pub async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let request = self.request(tokio_stream::once(LeaseKeepAliveRequest { id }));
         let mut stub = stub!(LeaseClient<_>, self.opened.channel.clone());
-        let answer = self.in_time(async { stub.lease_keep_alive(request).await?.into_inner().message().await });
-        answer.await?.ok_or_else(|| Error::Connection {
+        let response = self.in_time(async { stub.lease_keep_alive(request).await?.into_inner().message().await });
+        response.await?.ok_or_else(|| Error::Connection {
             endpoint: self.endpoint.to_string(),
             reason: "the server ended the stream".into(),
         })

@@ -35,7 +35,7 @@ pub(super) enum Op<V> {
     Delete(Bytes),
 }
 
-/// Where changes come from.
+/// The source of changes.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Source {
     Revision,
@@ -51,7 +51,7 @@ struct Subscriber {
     waker: Option<Waker>,
 }
 
-/// What has changed since a subscriber last asked.
+/// The changes that a subscriber has not taken yet.
 pub(crate) struct Changed<V> {
     /// The current values; `None` for deleted keys.
     pub(crate) values: BTreeMap<Bytes, Option<Arc<V>>>,

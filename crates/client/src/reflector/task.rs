@@ -99,7 +99,7 @@ impl<V> Task<V> {
     }
 }
 
-/// Decides when to request progress notifications. The server may not answer, so requests are repeated with increasing
+/// Decides when to request progress notifications. The server may not respond, so requests are repeated with increasing
 /// delays.
 #[derive(Default)]
 struct ProgressRequests {

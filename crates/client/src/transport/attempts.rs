@@ -17,10 +17,10 @@ use tracing::{Instrument as _, Span};
 use crate::Error;
 use crate::fault::{Fault, OUTDATED_PAUSE, Reaction};
 use crate::transport::connection::Tracked;
-use crate::transport::pool::{RESPITE, Silence};
+use crate::transport::pool::{HEDGE_COOLDOWN, Silence};
 use crate::transport::token::Token;
 use crate::transport::{
-    Activity, Answered, Connection, Core, Counter, Limit, Pauses, Plan, Retry, WriteCount, require_leader, runtime,
+    Activity, Completed, Connection, Core, Counter, Limit, Pauses, Plan, Retry, WriteCount, require_leader, runtime,
     spans,
 };
 
@@ -30,13 +30,13 @@ const BUSY_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum time before the deadline of a call in which the endpoints are checked.
 const CHECK_TIME: Duration = Duration::from_millis(500);
 
-/// Maximum number of unanswered attempts of a call.
+/// Maximum number of pending attempts of a call.
 const MAX_OPEN: usize = 3;
 
-/// The answer of any method. Its type is erased, so that the retries are compiled only once.
-pub(super) type AnyAnswer = Box<dyn Any + Send>;
+/// The response of any method. Its type is erased, so that the retries are compiled only once.
+pub(super) type AnyResponse = Box<dyn Any + Send>;
 
-type Outcome = Result<(Option<ResponseHeader>, AnyAnswer), Status>;
+type Outcome = Result<(Option<ResponseHeader>, AnyResponse), Status>;
 
 /// Sends one attempt over a channel, with the given metadata.
 pub(super) type SendAttempt<'a> = dyn Fn(Tracked, Request<()>) -> BoxFuture<'static, Outcome> + Sync + 'a;
@@ -58,7 +58,7 @@ struct Call<'a> {
     plan: Plan,
     /// Start of the timeout.
     begun: Instant,
-    /// Unanswered attempts, oldest first.
+    /// Pending attempts, oldest first.
     open: Vec<(Sent, BoxFuture<'static, Outcome>)>,
     last: Option<Sent>,
     /// Failure whose pause lasts until the deadline.
@@ -76,12 +76,12 @@ struct Call<'a> {
     span: Span,
 }
 
-/// Makes attempts until one is answered, or the call has failed.
+/// Makes attempts until one succeeds, or the call has failed.
 pub(super) fn run<'a>(
     core: &'a Core,
     plan: Plan,
     send: &'a SendAttempt<'a>,
-) -> BoxFuture<'a, Result<Answered<AnyAnswer>, Error>> {
+) -> BoxFuture<'a, Result<Completed<AnyResponse>, Error>> {
     Box::pin(async move {
         runtime::current()?;
         core.lifetime.check()?;
@@ -110,15 +110,15 @@ pub(super) fn run<'a>(
 }
 
 impl<'a> Call<'a> {
-    async fn run(&mut self, send: &SendAttempt<'_>) -> Result<Answered<AnyAnswer>, Error> {
+    async fn run(&mut self, send: &SendAttempt<'_>) -> Result<Completed<AnyResponse>, Error> {
         let mut next = pin!(self.prepare(Duration::ZERO).fuse());
         loop {
             let wake_at = self.wake_at();
-            // Answers come first: one that arrives together with the deadline must not make a write ambiguous.
+            // Responses come first: one that arrives together with the deadline must not make a write ambiguous.
             let (sent, fault) = tokio::select! {
                 biased;
                 (sent, outcome) = first_outcome(&mut self.open) => match self.accept(&sent, outcome) {
-                    Ok(answered) => return Ok(answered),
+                    Ok(completed) => return Ok(completed),
                     Err(fault) => (Some(sent), fault),
                 },
                 prepared = &mut next => match prepared {
@@ -198,7 +198,7 @@ impl<'a> Call<'a> {
         self.count += 1;
         self.core.observer.count(Counter::Retries, u64::from(self.count > 1));
         if self.open.len() == MAX_OPEN {
-            // A busy server answers the oldest one first.
+            // A busy server responds to the oldest one first.
             self.maybe_applied = self.may_have_applied();
             drop(self.open.remove(1));
         }
@@ -207,17 +207,17 @@ impl<'a> Call<'a> {
         self.open.push((sent, outcome));
     }
 
-    /// Returns the answer of an attempt, unless it has failed or comes from another cluster.
-    fn accept(&self, sent: &Sent, outcome: Outcome) -> Result<Answered<AnyAnswer>, Fault> {
+    /// Returns the response of an attempt, unless it has failed or comes from another cluster.
+    fn accept(&self, sent: &Sent, outcome: Outcome) -> Result<Completed<AnyResponse>, Fault> {
         let connection = sent.connection.clone();
-        let (header, answer) = outcome.map_err(|status| connection.state.fault_since(sent.writes, &status))?;
+        let (header, response) = outcome.map_err(|status| connection.state.fault_since(sent.writes, &status))?;
         // Identified first, or an endpoint of another cluster would count as recovered.
         if !self.core.pinned {
             self.core.pool.identify(&connection, header)?;
         }
         self.core.pool.succeeded(&connection);
         let now = Instant::now();
-        let is_prompt = now < sent.at + self.plan.timeouts.patience;
+        let is_prompt = now < sent.at + self.plan.timeouts.silence;
         match self.open.first() {
             Some((other, _)) if other.at < sent.at && is_prompt => {
                 self.core.pool.health().was_lost(connection.purpose, now)
@@ -225,13 +225,13 @@ impl<'a> Call<'a> {
             Some(_) if !is_prompt => self.core.pool.health().was_slow(connection.purpose, now),
             _ => {}
         }
-        Ok(Answered { answer, connection, sent: sent.at, maybe_applied_before: self.may_have_applied() })
+        Ok(Completed { response, connection, sent: sent.at, maybe_applied_before: self.may_have_applied() })
     }
 
     fn deadline(&self) -> Option<Instant> {
         let start = match self.plan.timeouts.limit {
             Limit::Sending if !self.open.is_empty() => return None,
-            // An answer that breaks off again and again must not keep the call alive.
+            // A response that breaks off again and again must not keep the call alive.
             Limit::Silence if !self.open.is_empty() => self.activity.last().unwrap_or(self.begun),
             _ => self.begun,
         };
@@ -242,16 +242,16 @@ impl<'a> Call<'a> {
         self.deadline().is_some_and(|deadline| deadline <= Instant::now())
     }
 
-    /// Returns since when an answer has been expected in vain, and the connection of the newest attempt.
+    /// Returns since when a response has been expected in vain, and the connection of the newest attempt.
     fn silence(&self) -> Option<(Instant, &Connection)> {
         let (sent, _) = self.open.last().filter(|_| self.plan.timeouts.limit != Limit::Sending)?;
         Some((self.activity.last().map_or(sent.at, |last| last.max(sent.at)), &sent.connection))
     }
 
-    /// Returns when the answer counts as late. That is early enough to find out why before the deadline.
+    /// Returns when the response counts as late. That is early enough to find out why before the deadline.
     fn late_at(&self) -> Option<Instant> {
         let (since, _) = self.silence()?;
-        let silent = since + self.plan.timeouts.patience;
+        let silent = since + self.plan.timeouts.silence;
         let last_chance = |deadline: Instant| deadline - ((deadline - since) / 4).min(CHECK_TIME);
         Some(self.deadline().map_or(silent, last_chance).min(silent))
     }
@@ -261,7 +261,7 @@ impl<'a> Call<'a> {
         let check = match self.late_at() {
             Some(late) if late > now => late,
             Some(_) => now + BUSY_PAUSE,
-            None => now + RESPITE,
+            None => now + HEDGE_COOLDOWN,
         };
         self.deadline().map_or(check, |deadline| deadline.min(check))
     }
@@ -278,7 +278,7 @@ impl<'a> Call<'a> {
         let silence = Silence {
             purpose: self.plan.purpose,
             since,
-            patience: self.plan.timeouts.patience,
+            timeout: self.plan.timeouts.silence,
             hedges: self.hedged,
             has_failed: connection.has_failed(),
         };
@@ -299,7 +299,7 @@ impl<'a> Call<'a> {
         if let Some(sent) = sent {
             core.pool.report(&sent.connection, &fault);
             self.maybe_applied |= self.plan.retry != Retry::Always && fault.may_have_applied();
-            // A member that is cut off fails the attempt after the deadline, but another one may answer.
+            // A member that is cut off fails the attempt after the deadline, but another one may respond.
             if self.plan.timeouts.limit != Limit::Whole && (self.count as usize) < core.pool.len() {
                 self.begun += match self.plan.timeouts.limit {
                     Limit::Silence => self.activity.last().map_or(Duration::ZERO, |last| last - sent.at),
@@ -315,7 +315,7 @@ impl<'a> Call<'a> {
         let pause = match reaction {
             // The program's source has no other token yet.
             Reaction::RetryWithNewToken if self.refreshed && self.refused == token => {
-                return Err(self.error(sent, &fault).passing());
+                return Err(self.error(sent, &fault).temporary());
             }
             Reaction::RetryWithNewToken if !self.refreshed && core.auth.has_credentials() => {
                 self.refreshed = true;
@@ -358,7 +358,7 @@ impl<'a> Call<'a> {
             (Some(_), Fault::DeadlineExceeded)
                 if self.activity.last().is_some_and(|last| last.elapsed() < CHECK_TIME) && !self.open.is_empty() =>
             {
-                error = error.with_findings(Some("the answer was still arriving: raise the call timeout".into()));
+                error = error.with_findings(Some("the response was still arriving: raise the call timeout".into()));
             }
             // The cause is probably not at the endpoint of the last attempt.
             (Some(sent), Fault::DeadlineExceeded | Fault::Etcd(_) | Fault::Dropped)

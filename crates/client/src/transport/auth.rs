@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::fault::{Fault, Reaction};
 use crate::reason::Reason;
 use crate::transport::credentials::{SecretKind, SecretSource};
-use crate::transport::renewal::{Lifetime, Renewal, Usage};
+use crate::transport::renewal::{Expiry, Renewal, Usage};
 use crate::transport::single_flight::SingleFlight;
 use crate::transport::token::{Token, header, unusable};
 use crate::transport::{Pauses, Pool, Purpose, Random, caught};
@@ -87,7 +87,7 @@ impl Auth {
     /// Callers must report each refusal: a fetch may fail, or return the same token while the source has no newer one.
     pub(crate) async fn token(&self, refused: Option<u64>) -> Result<Token, Fault> {
         if matches!(self.login.source, Source::None) {
-            return Ok(Token { value: None, number: 0, lifetime: Lifetime::Unknown, login: None });
+            return Ok(Token { value: None, number: 0, expiry: Expiry::Unknown, login: None });
         }
         let is_good = |known: &Token| refused.is_none_or(|refused| refused < known.number);
         if let Some(known) = self.login.pool.token().filter(is_good) {
@@ -101,7 +101,7 @@ impl Auth {
 
     /// Returns the token, or a new one if it has probably expired. If that can't be fetched, the server decides.
     async fn renewed(&self, known: Token) -> Token {
-        let renewal = if self.has_credentials() { self.usage.lock().renewal(known.lifetime) } else { Renewal::NotYet };
+        let renewal = if self.has_credentials() { self.usage.lock().renewal(known.expiry) } else { Renewal::NotYet };
         if renewal == Renewal::NotYet {
             return known;
         }
@@ -142,34 +142,34 @@ impl Login {
     }
 
     async fn fetch_now(&self) -> Result<Token, Fault> {
-        // Error to report while the source has not answered.
+        // Error to report while the source has not responded.
         let silent = || Fault::Credentials { reason: "the credentials source has not responded yet".into() };
         self.failures.lock().newest.get_or_insert_with(silent);
         let secret = self.source.secret().await?;
         self.failures.lock().newest = None;
         let mut login = None;
-        let (value, lifetime) = match secret {
-            None => (None, Lifetime::Unknown),
+        let (value, expiry) = match secret {
+            None => (None, Expiry::Unknown),
             Some(Secret(SecretKind::Token(text))) => {
                 let value = Some(header(&text).ok_or_else(unusable)?);
                 if let Some(refused) = self.pool.token().filter(|known| known.value == value) {
                     // An equal token counts as refused, too.
                     return Ok(refused);
                 }
-                (value, Lifetime::of_jwt(&text, SystemTime::now()))
+                (value, Expiry::of_jwt(&text, SystemTime::now()))
             }
             Some(Secret(SecretKind::Password { user, password })) => match self.log_in(&user, &password).await? {
-                None => (None, Lifetime::Unknown),
+                None => (None, Expiry::Unknown),
                 Some(token) => {
                     let value = header(&token)
                         .ok_or(Fault::Protocol("the token contains characters that are not allowed in a header"))?;
                     login = Some(Arc::new(AuthenticateRequest { name: user, password }));
-                    (Some(value), Lifetime::of_issued(&token))
+                    (Some(value), Expiry::of_issued(&token))
                 }
             },
         };
         let number = self.pool.token().map_or(1, |known| known.number + 1);
-        let token = Token { value, number, lifetime, login };
+        let token = Token { value, number, expiry, login };
         self.pool.set_token(token.clone());
         Ok(token)
     }
@@ -224,18 +224,18 @@ impl Source {
 /// Exchanges a password for a token. Returns `None` if the server has authentication disabled.
 async fn log_in(pool: &Pool, user: &str, password: &str) -> Result<Option<String>, Fault> {
     let mut avoid = None;
-    let mut patience = pool.try_timeout();
+    let mut limit = pool.try_timeout();
     loop {
         let connection = pool.connection(Purpose::Call, avoid).await;
         let request = AuthenticateRequest { name: user.to_owned(), password: password.to_owned() };
-        let answer = tokio::time::timeout(patience, connection.send(None, request)).await.unwrap_or_else(|_| {
+        let response = tokio::time::timeout(limit, connection.send(None, request)).await.unwrap_or_else(|_| {
             // A busy server takes long to hash a password.
-            patience = pool.more_patience(patience);
+            limit = pool.longer_timeout(limit);
             Err(Fault::DeadlineExceeded)
         });
-        let answer = answer.and_then(|answer| pool.identify(&connection, answer.header).map(|()| answer));
-        let token = match answer {
-            Ok(answer) => Some(answer.token),
+        let response = response.and_then(|response| pool.identify(&connection, response.header).map(|()| response));
+        let token = match response {
+            Ok(response) => Some(response.token),
             Err(Fault::Etcd(EtcdError::AuthNotEnabled)) => None,
             Err(fault) => {
                 // Only an unreachable endpoint is a reason to try another one. A wrong password is wrong everywhere,

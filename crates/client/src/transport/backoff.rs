@@ -16,7 +16,7 @@ use crate::transport::{Random, bounded};
 /// ```
 /// use std::time::Duration;
 /// use stentor_client::Backoff;
-/// let patient = Backoff::default().longest(Duration::from_secs(10));
+/// let slow = Backoff::default().longest(Duration::from_secs(10));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]

@@ -13,7 +13,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Request, Status};
 
 use crate::keyspace::NewestRevision;
-use crate::transport::attempts::{self, AnyAnswer, SendAttempt};
+use crate::transport::attempts::{self, AnyResponse, SendAttempt};
 use crate::transport::connection::Tracked;
 use crate::transport::in_flight::InFlight;
 use crate::transport::{
@@ -29,7 +29,7 @@ pub(crate) struct Core {
     pub(crate) backoff: Backoff,
     pub(crate) call_timeout: Option<Duration>,
     /// True if no attempt has a time limit once it is sent.
-    pub(crate) waits_for_answers: bool,
+    pub(crate) waits_for_responses: bool,
     pub(crate) random: Arc<Mutex<Random>>,
     pub(crate) observer: Observer,
     pub(crate) endpoint_sync: Arc<EndpointSync>,
@@ -59,34 +59,34 @@ pub(crate) struct Timeouts {
     pub(crate) call: Option<Duration>,
     pub(crate) limit: Limit,
     /// Time without any data after which a call counts as silent.
-    pub(crate) patience: Duration,
+    pub(crate) silence: Duration,
 }
 
-/// What the timeout of a call limits.
+/// The part of a call that its timeout limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
     /// All attempts and pauses together.
     Whole,
-    /// The time until the answer begins, and between its parts.
+    /// The time until the response begins, and between its parts.
     Silence,
     /// The time until a server has the request. Keepalive pings detect a dead server.
     Sending,
 }
 
 impl Timeouts {
-    /// The program has not chosen the size of a page, so that must not fail because the link is too slow for it.
+    /// Limits only silence. The program has not chosen the size of a page, so a slow link must not make it fail.
     pub(crate) fn for_page(self) -> Timeouts {
         if self.limit == Limit::Whole { Timeouts { limit: Limit::Silence, ..self } } else { self }
     }
 
-    /// Limits the time to reach a server, but not the time until it answers.
+    /// Limits the time to reach a server, but not the time until it responds.
     #[cfg(feature = "admin")]
-    pub(crate) fn unlimited_answer(self) -> Timeouts {
+    pub(crate) fn only_for_sending(self) -> Timeouts {
         Timeouts { limit: Limit::Sending, ..self }
     }
 }
 
-/// How a call is made.
+/// The purpose, retry rule and time limits of a call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     /// Type of the request, for the span.
@@ -105,18 +105,18 @@ impl Plan {
     }
 }
 
-/// The answer to a call.
-pub(crate) struct Answered<A> {
-    pub(crate) answer: A,
+/// A successful call: its response, and how it was obtained.
+pub(crate) struct Completed<R> {
+    pub(crate) response: R,
     pub(crate) connection: Connection,
-    /// Time at which the answered attempt was sent.
+    /// Time at which the successful attempt was sent.
     pub(crate) sent: Instant,
     /// True if another attempt without a response may have been applied. Only for guarded calls.
     pub(crate) maybe_applied_before: bool,
 }
 
 /// Bytes of a request for which a call waits once more before it counts as silent. Buffers hide the progress of uploads.
-const BYTES_PER_PATIENCE: usize = 64 << 10;
+const BYTES_PER_TIMEOUT: usize = 64 << 10;
 
 impl Core {
     /// Waits for a turn, and runs a unary call with the client's timeout.
@@ -127,13 +127,13 @@ impl Core {
         purpose: Purpose,
         retry: Retry,
         request: Q,
-    ) -> Result<Answered<Q::Answer>> {
+    ) -> Result<Completed<Q::Response>> {
         let _turn = self.turn(purpose, self.call_timeout).await?;
         self.call_within(self.timeouts(), purpose, retry, request).await
     }
 
     /// Runs a [`call`](Self::call) that must not be applied twice.
-    pub(crate) async fn write<Q: Unary>(&self, request: Q) -> Result<Answered<Q::Answer>> {
+    pub(crate) async fn write<Q: Unary>(&self, request: Q) -> Result<Completed<Q::Response>> {
         self.call(Purpose::Call, Retry::IfNotApplied, request).await
     }
 
@@ -144,8 +144,8 @@ impl Core {
         purpose: Purpose,
         retry: Retry,
         request: Q,
-    ) -> impl Future<Output = Result<Answered<Q::Answer>>> {
-        timeouts.patience *= 1 + (request.encoded_len() / BYTES_PER_PATIENCE) as u32;
+    ) -> impl Future<Output = Result<Completed<Q::Response>>> {
+        timeouts.silence *= 1 + (request.encoded_len() / BYTES_PER_TIMEOUT) as u32;
         let request = Arc::new(request);
         let send = move |channel, head| grpc::unary(channel, head, request.clone());
         self.call_with(Plan::new::<Q>(purpose, retry, timeouts), send, Q::header)
@@ -157,17 +157,19 @@ impl Core {
         plan: Plan,
         send: impl Fn(Tracked, Request<()>) -> F + Sync,
         header: fn(&A) -> Option<ResponseHeader>,
-    ) -> Result<Answered<A>>
+    ) -> Result<Completed<A>>
     where
         F: Future<Output = std::result::Result<A, Status>> + Send + 'static,
     {
         let send: &SendAttempt<'_> = &|channel, head| {
-            let answer = send(channel, head);
-            Box::pin(async move { answer.await.map(|answer| (header(&answer), Box::new(answer) as AnyAnswer)) })
+            let response = send(channel, head);
+            Box::pin(
+                async move { response.await.map(|response| (header(&response), Box::new(response) as AnyResponse)) },
+            )
         };
-        let Answered { answer, connection, sent, maybe_applied_before } = attempts::run(self, plan, send).await?;
-        let answer = *answer.downcast().map_err(|_| mistyped(plan))?;
-        Ok(Answered { answer, connection, sent, maybe_applied_before })
+        let Completed { response, connection, sent, maybe_applied_before } = attempts::run(self, plan, send).await?;
+        let response = *response.downcast().map_err(|_| mistyped(plan))?;
+        Ok(Completed { response, connection, sent, maybe_applied_before })
     }
 
     /// Returns the runtime for the client's background tasks.
@@ -188,7 +190,7 @@ impl Core {
         }
     }
 
-    /// Waits until an etcd-compatible server has answered and accepted the credentials.
+    /// Waits until an etcd-compatible server has responded and accepted the credentials.
     pub(crate) fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             runtime::current()?;
@@ -196,7 +198,7 @@ impl Core {
             self.endpoint_sync.start(self);
             let checked = async {
                 self.auth.token(None).await.map_err(|fault| Error::from_fault(&fault))?;
-                self.pool.answers().await;
+                self.pool.reached().await;
                 Ok(())
             };
             let mut distrust = self.pool.distrust();
@@ -220,8 +222,8 @@ impl Core {
     pub(crate) fn timeouts(&self) -> Timeouts {
         Timeouts {
             call: self.call_timeout,
-            limit: if self.waits_for_answers { Limit::Sending } else { Limit::Whole },
-            patience: self.pool.try_timeout(),
+            limit: if self.waits_for_responses { Limit::Sending } else { Limit::Whole },
+            silence: self.pool.try_timeout(),
         }
     }
 
@@ -241,7 +243,7 @@ impl Core {
 }
 
 fn mistyped(plan: Plan) -> Error {
-    bug!("the answer to {} has another type", plan.request);
+    bug!("the response to {} has another type", plan.request);
     Error::internal()
 }
 

@@ -34,29 +34,33 @@ pub(crate) fn require_leader<T>(request: &mut Request<T>) {
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
 }
 
-/// Sends a request, and decodes the answer. `head` has the metadata.
-pub(crate) async fn unary<Q: Unary>(channel: Tracked, head: Request<()>, request: Arc<Q>) -> Result<Q::Answer, Status> {
+/// Sends a request, and decodes the response. `head` has the metadata.
+pub(crate) async fn unary<Q: Unary>(
+    channel: Tracked,
+    head: Request<()>,
+    request: Arc<Q>,
+) -> Result<Q::Response, Status> {
     decode(exchange(channel, Q::PATH, head, request, NO_LIMIT).await?)
 }
 
-/// Decodes the answer of an [`exchange`].
-pub(crate) fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Status> {
-    A::decode(answer).map_err(|error| Status::internal(error.to_string()))
+/// Decodes the response of an [`exchange`].
+pub(crate) fn decode<A: Message + Default>(response: Bytes) -> Result<A, Status> {
+    A::decode(response).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// Sends a request to the method with this path, and returns the encoded answer.
+/// Sends a request to the method with this path, and returns the encoded response.
 pub(crate) fn exchange(
     channel: Tracked,
     path: &'static str,
     head: Request<()>,
     request: Arc<dyn AnyRequest>,
-    max_answer_bytes: usize,
+    max_response_bytes: usize,
 ) -> BoxFuture<'static, Result<Bytes, Status>> {
     Box::pin(async move {
-        let mut grpc = Grpc::new(channel).max_decoding_message_size(max_answer_bytes);
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(max_response_bytes);
         grpc.ready().await.map_err(|error| Status::unknown(format!("{NOT_READY}: {error}")))?;
-        let answer = grpc.unary(head.map(|()| request), PathAndQuery::from_static(path), AnyCodec).await?;
-        Ok(answer.into_inner())
+        let response = grpc.unary(head.map(|()| request), PathAndQuery::from_static(path), AnyCodec).await?;
+        Ok(response.into_inner())
     })
 }
 
@@ -71,7 +75,7 @@ impl<Q: Message> AnyRequest for Q {
     }
 }
 
-/// Encodes any request, and leaves answers encoded.
+/// Encodes any request, and leaves responses encoded.
 struct AnyCodec;
 
 impl Codec for AnyCodec {

@@ -19,8 +19,8 @@ pub(crate) struct InFlight {
     watches: Semaphore,
 }
 
-/// Maximum number of small calls in progress. It must be small enough that a busy server answers all of them within the
-/// timeout of a call, and large enough to hide the latency of a distant one.
+/// Maximum number of small calls in progress. It must be small enough that a busy server completes all of them within
+/// the timeout of a call, and large enough to hide the latency of a distant one.
 const CALLS: usize = 1024;
 
 /// Maximum number of list requests in progress. Each one can return a megabyte.

@@ -7,45 +7,45 @@ use stentor_proto::{introspectionpb, relaypb};
 /// The request of a unary method.
 pub trait Unary: Message + 'static {
     /// The response.
-    type Answer: Message + Default + 'static;
+    type Response: Message + Default + 'static;
 
     /// Path of the method, such as `/etcdserverpb.KV/Range`.
     const PATH: &'static str;
 
     /// Returns the header of a response, if it has one.
-    fn header(_answer: &Self::Answer) -> Option<ResponseHeader> {
+    fn header(_response: &Self::Response) -> Option<ResponseHeader> {
         None
     }
 }
 
 impl Unary for relaypb::StatusRequest {
-    type Answer = relaypb::StatusResponse;
+    type Response = relaypb::StatusResponse;
 
     const PATH: &'static str = "/stentor.relay.v1.Relay/RelayStatus";
 }
 
 impl Unary for introspectionpb::DescentRequest {
-    type Answer = introspectionpb::DescentResponse;
+    type Response = introspectionpb::DescentResponse;
 
     const PATH: &'static str = "/stentor.introspection.v1.Introspection/Descent";
 }
 
 macro_rules! methods {
-    ($($service:literal in $package:ident { $($method:ident($request:ident) -> $answer:ident;)* })*) => {
+    ($($service:literal in $package:ident { $($method:ident($request:ident) -> $response:ident;)* })*) => {
         $($(impl Unary for stentor_proto::$package::$request {
-            type Answer = stentor_proto::$package::$answer;
+            type Response = stentor_proto::$package::$response;
 
             const PATH: &'static str = concat!("/", $service, "/", stringify!($method));
 
-            fn header(answer: &Self::Answer) -> Option<ResponseHeader> {
-                answer.header
+            fn header(response: &Self::Response) -> Option<ResponseHeader> {
+                response.header
             }
         })*)*
 
-        /// The path, the request and the answer of each method.
+        /// The path, the request and the response of each method.
         #[cfg(test)]
         const METHODS: &[(&str, &str, &str)] =
-            &[$($((stentor_proto::$package::$request::PATH, stringify!($request), stringify!($answer))),*),*];
+            &[$($((stentor_proto::$package::$request::PATH, stringify!($request), stringify!($response))),*),*];
     };
 }
 
@@ -129,8 +129,8 @@ mod tests {
                 }
             }
         }
-        for &(path, request, answer) in METHODS {
-            assert!(declared.contains(&(path.to_owned(), name(request), name(answer))), "{path}");
+        for &(path, request, response) in METHODS {
+            assert!(declared.contains(&(path.to_owned(), name(request), name(response))), "{path}");
         }
     }
 }

@@ -3,7 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `call`, `attempts` | unary calls; their deadline and retries |
-//! | `grpc`, `methods` | one attempt of a unary call; the path and the answer of each request |
+//! | `grpc`, `methods` | one attempt of a unary call; the path and the response of each request |
 //! | `pool/` | decides which members are healthy, chooses one, and holds the connections |
 //! | `connection/` | opens a connection: name resolution, TLS, HTTP/2, keepalive |
 //! | `auth`, `credentials`, `token` | fetches authentication tokens, and replaces refused ones |
@@ -44,7 +44,7 @@ mod token;
 pub(crate) use auth::{Auth, Source};
 pub use backoff::Backoff;
 pub(crate) use backoff::Pauses;
-pub(crate) use call::{Answered, Core, Limit, Plan, Retry, Timeouts};
+pub(crate) use call::{Completed, Core, Limit, Plan, Retry, Timeouts};
 pub use connection::Purpose;
 #[cfg(feature = "tls")]
 pub use connection::Tls;

@@ -11,8 +11,8 @@ use crate::{Endpoint, Error};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ClientEvent {
-    /// An endpoint has failed. It is not used until it recovers. Reported again if it answers meanwhile but is unusable for
-    /// another reason, for example because it belongs to another cluster.
+    /// An endpoint has failed. It is not used until it recovers. Reported again if it responds meanwhile but is
+    /// unusable for another reason, for example because it belongs to another cluster.
     EndpointDown {
         /// The endpoint.
         endpoint: Endpoint,
@@ -80,9 +80,9 @@ pub enum Counter {
     /// Revisions received in part when the stream broke.
     TornRevisions,
     /// Progress notifications that advanced a watcher.
-    Notes,
+    ProgressNotifications,
     /// Ignored progress notifications, because the server's version sends unreliable ones.
-    UntrustedNotes,
+    UntrustedNotifications,
     /// Watch streams replaced because they were unresponsive.
     SilentStreams,
 }
@@ -98,8 +98,8 @@ impl Counter {
         Counter::Overflows,
         Counter::Breaks,
         Counter::TornRevisions,
-        Counter::Notes,
-        Counter::UntrustedNotes,
+        Counter::ProgressNotifications,
+        Counter::UntrustedNotifications,
         Counter::SilentStreams,
     ];
 
@@ -118,8 +118,8 @@ impl Counter {
             Counter::Overflows => "stentor_client_overflows_total",
             Counter::Breaks => "stentor_client_breaks_total",
             Counter::TornRevisions => "stentor_client_torn_revisions_total",
-            Counter::Notes => "stentor_client_notes_total",
-            Counter::UntrustedNotes => "stentor_client_untrusted_notes_total",
+            Counter::ProgressNotifications => "stentor_client_progress_notifications_total",
+            Counter::UntrustedNotifications => "stentor_client_untrusted_notifications_total",
             Counter::SilentStreams => "stentor_client_silent_streams_total",
         }
     }

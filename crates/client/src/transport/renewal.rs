@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// Time for which a server probably accepts a token. It may refuse the token earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lifetime {
+pub(super) enum Expiry {
     Unknown,
     /// A JWT says when it expires.
     Until {
@@ -32,32 +32,32 @@ pub(super) enum Renewal {
 /// Default of etcd's and Stentor's flag `--auth-token-ttl`.
 const UNUSED_TTL: Duration = Duration::from_secs(300);
 
-impl Lifetime {
-    /// Returns the lifetime of a token that a server has just issued.
-    pub(super) fn of_issued(token: &str) -> Lifetime {
-        match Lifetime::of_jwt(token, SystemTime::now()) {
-            Lifetime::Unknown => Lifetime::Unused(UNUSED_TTL),
+impl Expiry {
+    /// Returns the expiry of a token that a server has just issued.
+    pub(super) fn of_issued(token: &str) -> Expiry {
+        match Expiry::of_jwt(token, SystemTime::now()) {
+            Expiry::Unknown => Expiry::Unused(UNUSED_TTL),
             known => known,
         }
     }
 
-    /// Returns the lifetime of a JWT. Returns `Unknown` for other tokens, and for a JWT that has already expired, since
+    /// Returns the expiry of a JWT. Returns `Unknown` for other tokens, and for a JWT that has already expired, since
     /// the clocks of client and server probably differ then.
-    pub(super) fn of_jwt(token: &str, now: SystemTime) -> Lifetime {
-        let left = expiry(token).and_then(|expiry| expiry.duration_since(now).ok());
+    pub(super) fn of_jwt(token: &str, now: SystemTime) -> Expiry {
+        let left = exp_claim(token).and_then(|expiry| expiry.duration_since(now).ok());
         let expires_at = left.and_then(|left| Instant::now().checked_add(left));
         match (left, expires_at) {
             // Leave a fifth of the time for the renewal.
-            (Some(left), Some(expires_at)) => Lifetime::Until { renew_at: expires_at - left / 5, expires_at },
-            _ => Lifetime::Unknown,
+            (Some(left), Some(expires_at)) => Expiry::Until { renew_at: expires_at - left / 5, expires_at },
+            _ => Expiry::Unknown,
         }
     }
 
     fn renewal(self, now: Instant, last_use: Instant) -> Renewal {
         match self {
-            Lifetime::Until { expires_at, .. } if now >= expires_at => Renewal::Now,
-            Lifetime::Until { renew_at, .. } if now >= renew_at => Renewal::Soon,
-            Lifetime::Unused(ttl) if now >= last_use + ttl => Renewal::Now,
+            Expiry::Until { expires_at, .. } if now >= expires_at => Renewal::Now,
+            Expiry::Until { renew_at, .. } if now >= renew_at => Renewal::Soon,
+            Expiry::Unused(ttl) if now >= last_use + ttl => Renewal::Now,
             _ => Renewal::NotYet,
         }
     }
@@ -65,7 +65,7 @@ impl Lifetime {
 
 /// Returns the time in the claim `exp` of a JWT. The client does not verify the token, since only its server relies on
 /// it.
-fn expiry(token: &str) -> Option<SystemTime> {
+fn exp_claim(token: &str) -> Option<SystemTime> {
     let (_, claims) = token.rsplit_once('.')?.0.split_once('.')?;
     let claims = String::from_utf8(URL_SAFE_NO_PAD.decode(claims).ok()?).ok()?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(number(&claims, "\"exp\"")?).ok()?)
@@ -93,11 +93,11 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Usage {
     /// Returns whether to renew a token before it is used.
-    pub(super) fn renewal(&mut self, lifetime: Lifetime) -> Renewal {
+    pub(super) fn renewal(&mut self, expiry: Expiry) -> Renewal {
         let now = Instant::now();
         let renewal = match self.renew_after {
             Some(after) if now < after => Renewal::NotYet,
-            _ => lifetime.renewal(now, self.last_use.unwrap_or(now)),
+            _ => expiry.renewal(now, self.last_use.unwrap_or(now)),
         };
         match renewal {
             Renewal::NotYet => self.last_use = Some(now),
@@ -127,13 +127,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_jwt_is_renewed_before_it_expires() {
         let issued = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000);
-        let lifetime = Lifetime::of_jwt(&jwt(r#"{"username":"me","exp":1100}"#), issued);
+        let expiry = Expiry::of_jwt(&jwt(r#"{"username":"me","exp":1100}"#), issued);
         let start = Instant::now();
         let after = Duration::from_secs;
         for (seconds, renewal) in
             [(0, Renewal::NotYet), (79, Renewal::NotYet), (80, Renewal::Soon), (100, Renewal::Now)]
         {
-            assert_eq!(lifetime.renewal(start + after(seconds), start), renewal, "after {seconds} s");
+            assert_eq!(expiry.renewal(start + after(seconds), start), renewal, "after {seconds} s");
         }
     }
 
@@ -151,16 +151,16 @@ mod tests {
             "abcdefghijklmnop.17".to_owned(),
             String::new(),
         ] {
-            assert_eq!(Lifetime::of_jwt(&token, now), Lifetime::Unknown, "{token}");
+            assert_eq!(Expiry::of_jwt(&token, now), Expiry::Unknown, "{token}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn simple_tokens_expire_when_they_are_not_used() {
-        let lifetime = Lifetime::of_issued("abcdefghijklmnop.17");
+        let expiry = Expiry::of_issued("abcdefghijklmnop.17");
         let last_use = Instant::now();
-        assert_eq!(lifetime.renewal(last_use + UNUSED_TTL / 2, last_use), Renewal::NotYet);
-        assert_eq!(lifetime.renewal(last_use + UNUSED_TTL, last_use), Renewal::Now);
-        assert_eq!(lifetime.renewal(last_use + UNUSED_TTL, last_use + UNUSED_TTL / 2), Renewal::NotYet);
+        assert_eq!(expiry.renewal(last_use + UNUSED_TTL / 2, last_use), Renewal::NotYet);
+        assert_eq!(expiry.renewal(last_use + UNUSED_TTL, last_use), Renewal::Now);
+        assert_eq!(expiry.renewal(last_use + UNUSED_TTL, last_use + UNUSED_TTL / 2), Renewal::NotYet);
     }
 }

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 #[derive(Clone)]
 pub(crate) struct Owner {
     pub(crate) handle: Handle,
-    /// Its sender belongs to a task, so it closes when the runtime shuts down.
+    /// The sender belongs to a task, so the channel closes when the runtime shuts down.
     alive: watch::Receiver<()>,
 }
 

@@ -13,7 +13,7 @@ use crate::{Endpoint, Error, ErrorKind, Result};
 impl Core {
     pub(crate) async fn sync_endpoints(&self) -> Result<()> {
         let request = MemberListRequest { linearizable: true };
-        let members = self.call(Purpose::Call, Retry::Always, request).await?.answer.members;
+        let members = self.call(Purpose::Call, Retry::Always, request).await?.response.members;
         // A member that has not started has no name yet.
         let serving = members.iter().filter(|member| !member.is_learner && !member.name.is_empty());
         let mut endpoints = Vec::new();

@@ -6,7 +6,7 @@ use stentor_proto::etcdserverpb::AuthenticateRequest;
 use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::fault::Fault;
-use crate::transport::renewal::Lifetime;
+use crate::transport::renewal::Expiry;
 
 /// Authentication token that requests carry.
 #[derive(Clone)]
@@ -15,7 +15,7 @@ pub(crate) struct Token {
     pub(super) value: Option<MetadataValue<Ascii>>,
     /// Number of the fetched token; 0 if the client has no credentials.
     pub(crate) number: u64,
-    pub(super) lifetime: Lifetime,
+    pub(super) expiry: Expiry,
     /// The request for which the server has issued it.
     pub(super) login: Option<Arc<AuthenticateRequest>>,
 }

@@ -49,7 +49,7 @@ pub use stentor_proto::kv::{
 };
 
 use crate::awaitable::awaitable;
-use crate::transport::{Answered, Connection, Purpose, Retry};
+use crate::transport::{Completed, Connection, Purpose, Retry};
 use crate::{Client, Endpoint, Error, ErrorKind, Result};
 
 /// Transaction; see [`Client::txn`]. Await it to send it.
@@ -61,7 +61,7 @@ use crate::{Client, Endpoint, Error, ErrorKind, Result};
 /// # Errors
 /// Returns [`TooManyOps`](ErrorKind::TooManyOps) above the server's limit;
 /// [`InvalidArgument`](ErrorKind::InvalidArgument) for a branch that changes a key twice, or an empty key. A
-/// transaction that can write returns [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no answer arrived.
+/// transaction that can write returns [`Ambiguous`](ErrorKind::Ambiguous) if it was sent, but no response arrived.
 /// It is retried only if the previous attempt certainly had no effect. Read-only transactions are retried like other
 /// reads.
 ///
@@ -96,11 +96,11 @@ impl Client {
 }
 
 /// Response to a transaction that may have been sent several times.
-pub(crate) struct TxnAnswer {
+pub(crate) struct CompletedTxn {
     pub(crate) outcome: TxnOutcome,
     /// True if an earlier attempt without a response may have been applied.
     pub(crate) maybe_applied_before: bool,
-    /// Endpoint that answered.
+    /// Endpoint that responded.
     pub(crate) endpoint: Endpoint,
 }
 
@@ -140,18 +140,18 @@ impl Txn {
     }
 
     /// Sends the transaction. It is retried only if it was certainly not applied, or changes no data.
-    pub(crate) async fn send_once(self) -> Result<TxnAnswer> {
+    pub(crate) async fn send_once(self) -> Result<CompletedTxn> {
         let retry = if self.body.writes() { Retry::IfNotApplied } else { Retry::Always };
         self.send_as(retry).await
     }
 
-    /// Like [`send_once`](Self::send_once), but also retries a write without an answer. Its conditions must guarantee
+    /// Like [`send_once`](Self::send_once), but also retries a write without a response. Its conditions must guarantee
     /// that at most one attempt is applied.
-    pub(crate) async fn send_guarded(self) -> Result<TxnAnswer> {
+    pub(crate) async fn send_guarded(self) -> Result<CompletedTxn> {
         self.send_as(Retry::Guarded).await
     }
 
-    async fn send_as(self, retry: Retry) -> Result<TxnAnswer> {
+    async fn send_as(self, retry: Retry) -> Result<CompletedTxn> {
         let namespace = &self.client.namespace;
         let mut request = namespace.txn(&self.body)?;
         let is_fenced = !self.client.fences.is_empty() && self.body.writes();
@@ -160,14 +160,14 @@ impl Txn {
         }
         #[cfg(feature = "controller")]
         let keys = crate::writes::put_keys(&request);
-        let answered = self.client.core.call(Purpose::Call, retry, request).await?;
-        let Answered { answer, connection: Connection { endpoint, .. }, maybe_applied_before, .. } = answered;
-        if is_fenced && !answer.succeeded {
+        let completed = self.client.core.call(Purpose::Call, retry, request).await?;
+        let Completed { response, connection: Connection { endpoint, .. }, maybe_applied_before, .. } = completed;
+        if is_fenced && !response.succeeded {
             let lost = Error::with(ErrorKind::LeaseLost, "the fenced write was refused").at(&endpoint);
             return Err(if maybe_applied_before { lost.ambiguous() } else { lost });
         }
-        let answer = if is_fenced { fence::unwrap(answer) } else { Some(answer) };
-        let Some(outcome) = answer.and_then(|answer| namespace.outcome(&self.body, answer)) else {
+        let response = if is_fenced { fence::unwrap(response) } else { Some(response) };
+        let Some(outcome) = response.and_then(|response| namespace.outcome(&self.body, response)) else {
             let error = Error::unexpected("the response doesn't match the operations of the transaction").at(&endpoint);
             return Err(if retry == Retry::Always { error } else { error.ambiguous() });
         };
@@ -176,7 +176,7 @@ impl Txn {
         if crate::writes::has_written(&outcome) {
             self.client.record_write(outcome.revision, keys);
         }
-        Ok(TxnAnswer { outcome, maybe_applied_before, endpoint })
+        Ok(CompletedTxn { outcome, maybe_applied_before, endpoint })
     }
 }
 

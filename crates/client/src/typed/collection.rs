@@ -28,7 +28,7 @@ pub struct Collection<T> {
     unknown_fields: UnknownFields,
 }
 
-/// What an update does if the stored value has fields that the type doesn't know.
+/// Determines how an update treats a stored value with fields that the type doesn't know.
 #[derive(Clone, Copy, PartialEq)]
 enum UnknownFields {
     Refuse,
@@ -255,8 +255,8 @@ impl<T: Send + Sync + 'static> Collection<T> {
         // If n updates raced, they would need up to n² attempts. Turns only save that work, so an update goes ahead if its
         // queue stalls: timeouts would otherwise add up in an outage, and a future that isn't polled would block the key.
         let Client { core, namespace, updates, .. } = &self.client;
-        let patience = core.call_timeout.unwrap_or(core.pool.try_timeout());
-        let turn = &updates.claim_unless_stalled(&namespace.absolute(&key), patience).await;
+        let timeout = core.call_timeout.unwrap_or(core.pool.try_timeout());
+        let turn = &updates.claim_unless_stalled(&namespace.absolute(&key), timeout).await;
         let change = Mutex::new(change);
         let run = |transaction: Transaction| {
             let key = key.clone();

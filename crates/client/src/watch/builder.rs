@@ -68,10 +68,10 @@ impl WatchBuilder {
     /// # }
     /// ```
     ///
-    /// A [list](crate::Listing) and its [pages](crate::Pages) remember their cluster: if another one answers, the watch
-    /// ends with `HistoryReset`. A revision alone doesn't identify its store. If that was replaced, by a backup or
-    /// another cluster, and the new one is past this revision, the watch starts in the middle of an unrelated history,
-    /// undetected. If that can happen between two runs of the program, use [`Client::follow`].
+    /// A [list](crate::Listing) and its [pages](crate::Pages) remember their cluster: if another one responds, the
+    /// watch ends with `HistoryReset`. A revision alone doesn't identify its store. If that was replaced, by a backup
+    /// or another cluster, and the new one is past this revision, the watch starts in the middle of an unrelated
+    /// history, undetected. If that can happen between two runs of the program, use [`Client::follow`].
     pub fn after(mut self, seen: impl Into<ReadPoint>) -> Self {
         let ReadPoint { revision, cluster } = seen.into();
         self.spec.start = Start::After(revision);
@@ -115,11 +115,11 @@ impl WatchBuilder {
     /// use stentor_client::{KeyRange, WatchItem};
     ///
     /// let mut watch = client.watch(KeyRange::prefix("/svc/")).notices().await?;
-    /// let mut patience = Duration::MAX;
-    /// while let Ok(Some(item)) = tokio::time::timeout(patience, watch.next()).await {
+    /// let mut timeout = Duration::MAX;
+    /// while let Ok(Some(item)) = tokio::time::timeout(timeout, watch.next()).await {
     ///     match item? {
-    ///         WatchItem::Interrupted(_) => patience = Duration::from_secs(30),
-    ///         WatchItem::Resumed { .. } => patience = Duration::MAX,
+    ///         WatchItem::Interrupted(_) => timeout = Duration::from_secs(30),
+    ///         WatchItem::Resumed { .. } => timeout = Duration::MAX,
     ///         WatchItem::Events(batch) => println!("{} changes", batch.events().len()),
     ///         _ => {}
     ///     }

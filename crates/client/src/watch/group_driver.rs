@@ -90,8 +90,8 @@ impl GroupDriver {
             (Counter::Overflows, now.overflows - reported.overflows),
             (Counter::Breaks, now.breaks - reported.breaks),
             (Counter::TornRevisions, now.torn_revisions - reported.torn_revisions),
-            (Counter::Notes, now.progress_notifications - reported.progress_notifications),
-            (Counter::UntrustedNotes, now.untrusted_notifications - reported.untrusted_notifications),
+            (Counter::ProgressNotifications, now.progress_notifications - reported.progress_notifications),
+            (Counter::UntrustedNotifications, now.untrusted_notifications - reported.untrusted_notifications),
             (Counter::SilentStreams, now.silent_streams - reported.silent_streams),
         ];
         for (counter, by) in counted {
@@ -134,7 +134,7 @@ impl GroupDriver {
         self.group.opened(endpoint, now);
         if core.pool.is_behind_proxy() {
             // The connection works, but the proxy may have given this stream to a member that hangs.
-            self.group.hurry(core.pool.try_timeout());
+            self.group.limit_first_wait(core.pool.try_timeout());
         }
     }
 

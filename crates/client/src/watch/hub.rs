@@ -28,7 +28,7 @@ use crate::{Error, ErrorKind, Result, Revision};
 /// Maximum number of watchers per stream. They share its throughput, and its failures.
 const WATCHERS_PER_GROUP: usize = 256;
 
-/// Maximum number of version requests to a member that doesn't answer.
+/// Maximum number of version requests to a member that doesn't respond.
 const VERSION_TRIES: usize = 3;
 
 /// Capacity of the queue of stream reports. When it is full, streams are not read, which applies backpressure.
@@ -506,9 +506,9 @@ async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVer
     let mut refused = None;
     for _ in 0..VERSION_TRIES {
         let token = core.auth.token(refused).await.ok()?;
-        let answer = connection.send(Some(&token), StatusRequest {});
-        let Ok(answer) = tokio::time::timeout(core.pool.try_timeout(), answer).await else { continue };
-        match answer {
+        let response = connection.send(Some(&token), StatusRequest {});
+        let Ok(response) = tokio::time::timeout(core.pool.try_timeout(), response).await else { continue };
+        match response {
             Ok(status) => return ServerVersion::parse(&status.version),
             Err(Fault::Etcd(EtcdError::PermissionDenied)) => return Some(ServerVersion::HIDDEN_FROM_USERS),
             Err(fault) => match fault.reaction() {
@@ -527,8 +527,8 @@ async fn fetch_version(core: &Core, connection: &Connection) -> Option<ServerVer
 /// Returns the revision of the store and the cluster id, by a linearizable read of a key.
 async fn read_store_revision(core: &Core, key: Bytes) -> Result<(Revision, u64)> {
     let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
-    // All watchers of a stream wait for it, so it doesn't queue behind the program's calls.
-    let answered = core.call_within(core.timeouts(), Purpose::Call, Retry::Always, request).await?;
-    let header = answered.answer.header.unwrap_or_default();
+    // All watchers of a stream wait for this read, so it doesn't queue behind the program's calls.
+    let completed = core.call_within(core.timeouts(), Purpose::Call, Retry::Always, request).await?;
+    let header = completed.response.header.unwrap_or_default();
     Ok((revision(header.revision), header.cluster_id))
 }

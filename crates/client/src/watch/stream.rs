@@ -49,7 +49,7 @@ pub(crate) async fn run<E, Fut: Future<Output = Result<(), E>>>(
     token.sign(&mut request);
     require_leader(&mut request);
     let mut stub = stub!(WatchClient<_>, activity.track(&connection.channel));
-    // Reported before the answer, because a server may send nothing, not even headers, before it receives a request.
+    // Reported before the response, because a server may send nothing, not even headers, before it receives a request.
     if report(Report::Opened(Opened { connection, token: token.number })).await.is_err() {
         return Ok(());
     }

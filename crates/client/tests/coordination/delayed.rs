@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use stentor_client::{Client, ErrorKind, Lease, LeaseState};
 
-use super::{lose_answer, queued};
+use super::queued;
 use crate::harness::{TestServer, failed, soon};
 
 /// Longer than the maximum delay of a request.
@@ -17,12 +17,12 @@ async fn leased(server: &TestServer) -> (Client, Lease) {
     (client, lease)
 }
 
-/// Acquires the lock with two requests, the first of which gets no answer, and releases it.
+/// Acquires the lock with two requests, the first of which gets no response, and releases it.
 async fn lock_unheard(server: &TestServer, client: &Client, lease: &Lease) {
     let before = server.revision();
     server.network.drop_responses(true);
     let taking = tokio::spawn(client.lock("/l").lease(lease).into_future());
-    lose_answer(server, before).await;
+    server.lose_response(before).await;
     soon(taking).await.unwrap().unwrap().unlock().await.unwrap();
 }
 

@@ -47,8 +47,8 @@ impl Drop for Instance {
     }
 }
 
-/// Returns the name of the instance that answers a call, or `None` if the call fails.
-async fn answering(channel: &Channel) -> Option<&'static str> {
+/// Returns the name of the instance that serves a call, or `None` if the call fails.
+async fn responder(channel: &Channel) -> Option<&'static str> {
     let mut client = HealthClient::new(channel.clone());
     // Balancing is random, and an instance knows only its own name: try names until an instance knows the name.
     for name in NAMES.iter().cycle().take(100) {
@@ -62,20 +62,20 @@ async fn answering(channel: &Channel) -> Option<&'static str> {
     None
 }
 
-/// Calls until exactly these instances answer.
-async fn until_answered_by(channel: &Channel, names: &[&str]) -> Result {
+/// Calls until exactly these instances respond.
+async fn until_served_by(channel: &Channel, names: &[&str]) -> Result {
     let due = Instant::now() + TIMEOUT;
     let expected = names.iter().copied().collect::<BTreeSet<_>>();
     loop {
         let mut seen = BTreeSet::new();
         for _ in 0..30 {
-            seen.extend(answering(channel).await);
+            seen.extend(responder(channel).await);
         }
         if seen == expected {
             return Ok(());
         }
         if Instant::now() >= due {
-            return Err(format!("{seen:?} answer instead of {expected:?}").into());
+            return Err(format!("{seen:?} respond instead of {expected:?}").into());
         }
     }
 }
@@ -91,21 +91,21 @@ async fn channels_follow_the_registered_instances() -> Result {
     let first = register(&services, "a", &a).await?;
     let client = store.client();
     let channel = stentor_client::discovery::channel(&client, "/services/test/").await?;
-    until_answered_by(&channel, &["a"]).await?;
+    until_served_by(&channel, &["a"]).await?;
     let second = register(&services, "b", &b).await?;
-    until_answered_by(&channel, &["a", "b"]).await?;
+    until_served_by(&channel, &["a", "b"]).await?;
     first.close().await?;
-    until_answered_by(&channel, &["b"]).await?;
+    until_served_by(&channel, &["b"]).await?;
 
     // An invalid address is ignored.
     store.put("/services/test/x", "not an address").await?;
     // Without any instance, and without the store, the last one is kept.
     second.close().await?;
     store.unreachable();
-    until_answered_by(&channel, &["b"]).await?;
+    until_served_by(&channel, &["b"]).await?;
     store.reachable();
     let _third = register(&services, "c", &c).await?;
-    until_answered_by(&channel, &["c"]).await?;
+    until_served_by(&channel, &["c"]).await?;
     client.close().await?;
-    until_answered_by(&channel, &["c"]).await
+    until_served_by(&channel, &["c"]).await
 }

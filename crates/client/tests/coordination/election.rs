@@ -4,7 +4,7 @@ use std::time::Duration;
 use stentor_client::txn::put;
 use stentor_client::{ErrorKind, KeyValue, Observation, OwnershipLoss};
 
-use super::{clients, keys, lose_answer, queued};
+use super::{clients, keys, queued};
 use crate::harness::{TestServer, failed, soon};
 
 async fn next(leaders: &mut Observation) -> Option<String> {
@@ -110,13 +110,13 @@ async fn an_existing_candidacy_takes_the_new_value() {
     assert!(leads.txn().await.unwrap().succeeded);
     leads.resign().await.unwrap();
 
-    // This happens, for example, after the first answer was lost.
+    // This happens, for example, after the first response was lost.
     let client = server.builder().call_timeout(Duration::from_secs(30)).build().unwrap();
     let lease = client.lease(Duration::from_secs(30)).await.unwrap();
     let before = server.revision();
     server.network.drop_responses(true);
     let campaign = tokio::spawn(client.election("/lead").campaign("me").lease(&lease).into_future());
-    lose_answer(&server, before).await;
+    server.lose_response(before).await;
     let leads = soon(campaign).await.unwrap().unwrap();
     assert_eq!((leads.fence().get(), server.revision()), (before + 1, before + 1));
 }

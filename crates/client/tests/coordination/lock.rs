@@ -15,56 +15,11 @@ use stentor_proto::mvccpb::KeyValue;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::{clients, keys, lose_answer, queued};
+use super::{clients, keys, queued};
 use crate::harness::{TestServer, failed, soon, until};
 use crate::transport::scripted;
 
 const TTL: Duration = Duration::from_secs(30);
-
-#[tokio::test(start_paused = true)]
-async fn waiters_acquire_the_lock_in_order() {
-    let server = TestServer::start().await;
-    let [first, second, third] = clients(&server);
-    let guard = soon(first.lock("/l")).await.unwrap();
-    assert_eq!(keys(&server, "/l").await, [format!("/l/{:x}", guard.lease().id().get())]);
-    assert_eq!(*guard.key(), format!("/l/{}", guard.lease().id()));
-    let second = tokio::spawn(second.lock("/l").into_future());
-    queued(&server, "/l/", 2).await;
-    let third = tokio::spawn(third.lock("/l").into_future());
-    queued(&server, "/l/", 3).await;
-
-    let mut fence = guard.fence();
-    assert!(guard.is_held());
-    guard.unlock().await.unwrap();
-    for waiting in [second, third] {
-        let guard = soon(waiting).await.unwrap().unwrap();
-        assert!(guard.fence() > fence, "later holders have greater numbers");
-        fence = guard.fence();
-        let oldest = server.client().election("/l").leader().await.unwrap().unwrap();
-        assert_eq!(oldest.key(), guard.key());
-        guard.unlock().await.unwrap();
-    }
-    assert!(keys(&server, "/l").await.is_empty());
-    // Locks with a common prefix are independent.
-    let _long = soon(first.lock("/locks/ab")).await.unwrap();
-    let _short = soon(first.lock("/locks/a").try_lock()).await.unwrap().expect("it is free");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_failed_try_lock_leaves_no_key() {
-    let server = TestServer::start().await;
-    let [one, other] = clients(&server);
-    let lease = other.lease(TTL).await.unwrap();
-    let guard = soon(one.lock("/l").try_lock()).await.unwrap().expect("it is free");
-    let before = server.revision();
-    assert!(soon(other.lock("/l").lease(&lease).try_lock()).await.unwrap().is_none());
-    assert!(soon(other.lock("/l").try_lock()).await.unwrap().is_none());
-    assert_eq!(server.revision(), before);
-    guard.unlock().await.unwrap();
-    let guard = soon(other.lock("/l").lease(&lease).try_lock()).await.unwrap().expect("it is free again");
-    guard.unlock().await.unwrap();
-    assert!(matches!(lease.state(), LeaseState::Alive { .. }), "unlocking must not revoke the caller's lease");
-}
 
 #[tokio::test(start_paused = true)]
 async fn a_disconnected_holder_is_notified_before_the_next_one_acquires() {
@@ -92,24 +47,6 @@ async fn a_disconnected_holder_is_notified_before_the_next_one_acquires() {
     assert!(next.txn().then(put("/done", "in time")).await.unwrap().succeeded);
     failed(guard.unlock().await, ErrorKind::LeaseLost);
     assert_eq!(keys(&server, "/l/").await, [std::str::from_utf8(next.key()).unwrap()]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn deleting_the_key_loses_the_lock() {
-    let server = TestServer::start().await;
-    let [client, hand] = clients(&server);
-    let guard = soon(client.lock("/l")).await.unwrap();
-    let lost = tokio::spawn(guard.lost());
-    // The lock must be held for longer than the history of its creation is kept.
-    let written = hand.put("/x", "1").await.unwrap();
-    hand.compact(written).await.unwrap();
-    hand.delete(guard.key()).await.unwrap();
-    assert!(matches!(soon(lost).await.unwrap(), OwnershipLoss::Deleted));
-    // A manually created key with the same name is not the lock.
-    hand.put(guard.key(), "").await.unwrap();
-    assert!(matches!(soon(guard.lost()).await, OwnershipLoss::Deleted));
-    failed(guard.unlock().await, ErrorKind::LeaseLost);
-    assert_eq!(keys(&server, "/l/").await.len(), 1, "the key of another client must remain");
 }
 
 #[tokio::test(start_paused = true)]
@@ -183,7 +120,7 @@ async fn cancelled_waiters_leave_the_queue() {
     let waiting = tokio::spawn(client.lock("/l").lease(&lease).into_future());
     until(|| server.revision() > before).await;
     waiting.abort();
-    lose_answer(&server, before).await;
+    server.lose_response(before).await;
     queued(&server, "/l/", 1).await;
     let third = tokio::spawn(third.lock("/l").into_future());
     queued(&server, "/l/", 2).await;
@@ -192,7 +129,7 @@ async fn cancelled_waiters_leave_the_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_does_not_lose_the_place_in_the_queue() {
+async fn a_lost_response_does_not_lose_the_place_in_the_queue() {
     let server = TestServer::start().await;
     let client = server.builder().call_timeout(Duration::from_secs(30)).build().unwrap();
     let lease = client.lease(TTL).await.unwrap();
@@ -203,7 +140,7 @@ async fn a_lost_answer_does_not_lose_the_place_in_the_queue() {
         let taken = tokio::spawn(async move {
             if tried { lock.try_lock().await.map(|guard| guard.expect("it is free")) } else { lock.await }
         });
-        lose_answer(&server, before).await;
+        server.lose_response(before).await;
         let guard = soon(taken).await.unwrap().unwrap();
         assert_eq!(guard.fence(), Revision::new(before + 1).unwrap());
         assert_eq!(server.revision(), before + 1);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use stentor_client::{Client, KeyRange};
 use tokio::time::Instant;
 
-use crate::harness::{TestServer, until};
+use crate::harness::TestServer;
 
 /// Returns the keys with a prefix, read through a separate, reliable connection.
 async fn keys(server: &TestServer, prefix: &str) -> Vec<String> {
@@ -29,13 +29,6 @@ async fn queued(server: &TestServer, prefix: &str, count: usize) {
         // Sleeps, since a paused clock advances only when all tasks are idle.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-}
-
-/// Waits until the member has applied the client's request, and drops the answer.
-async fn lose_answer(server: &TestServer, before: i64) {
-    until(|| server.revision() > before).await;
-    server.network.cut();
-    server.network.drop_responses(false);
 }
 
 fn clients<const N: usize>(server: &TestServer) -> [Client; N] {

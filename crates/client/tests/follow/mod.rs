@@ -1,6 +1,5 @@
 //! Tests of `follow`.
 
-mod model;
 mod retained;
 
 use std::collections::BTreeSet;
@@ -8,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use stentor_client::{Client, ErrorKind, Follow, KeyRange, Position, Update};
-use stentor_harness::in_process::Setup;
+use stentor_client::{ErrorKind, Follow, KeyRange, Position, Update};
 
-use crate::harness::{Route, TestServer, failed, soon, until};
+use crate::common::model;
+use crate::harness::{TestServer, failed, fixture, soon, until};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const RETENTION: &[&str] = &["--history-retention=24h"];
@@ -49,46 +48,11 @@ fn numbered(count: usize) -> impl Iterator<Item = (String, &'static str)> {
     (0..count).map(|n| (format!("{n:05}"), "x"))
 }
 
-struct InProcess {
-    flags: &'static [&'static str],
-    server: TestServer,
-    route: Route,
-}
-
-impl InProcess {
-    async fn start(flags: &'static [&'static str]) -> InProcess {
-        let server = TestServer::new(Setup::new(flags).with_seed(1).start().await);
-        InProcess { flags, route: server.other_network(), server }
-    }
-}
-
-impl model::Store for InProcess {
-    fn follower(&self) -> Client {
-        self.route.client()
-    }
-
-    fn writer(&self) -> Client {
-        self.server.client()
-    }
-
-    async fn disconnect(&mut self) {
-        self.route.disconnect();
-    }
-
-    fn reconnect(&mut self) {
-        self.route.join(self.server.port());
-    }
-
-    async fn roll_back(&mut self) {
-        self.server = InProcess::start(self.flags).await.server;
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn updates_add_up_to_the_store_and_miss_nothing_outside_of_gaps() {
     let mut reached = model::Reached::new();
     for seed in 0..30 {
-        model::run(&mut InProcess::start(&[]).await, seed, 20, &mut reached).await;
+        model::run(&mut fixture(&[]).await, seed, 20, &mut reached).await;
     }
     model::check_coverage(&reached);
 }
@@ -97,7 +61,7 @@ async fn updates_add_up_to_the_store_and_miss_nothing_outside_of_gaps() {
 async fn with_retained_history_only_restores_cause_gaps() {
     let mut reached = model::Reached::new();
     for seed in 0..15 {
-        model::run(&mut InProcess::start(RETENTION).await, seed, 20, &mut reached).await;
+        model::run(&mut fixture(RETENTION).await, seed, 20, &mut reached).await;
     }
     assert!(reached["compaction"] > 50 && reached["restore gap"] > 10, "{reached:?}");
     assert!(!reached.contains_key("compacted gap"), "{reached:?}");

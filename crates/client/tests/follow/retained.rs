@@ -1,6 +1,7 @@
 //! Tests of `follow` with a server that retains compacted history.
 
 use stentor_client::KeyRange;
+use stentor_harness::in_process::Setup;
 
 use super::{MINUTE, RETENTION, next, numbered, play, until_mark};
 use crate::harness::{TestServer, over};
@@ -36,11 +37,11 @@ async fn a_proxy_that_refuses_history_causes_a_gap() {
 async fn one_member_with_the_history_is_enough() {
     let mut members = Vec::new();
     for flags in [&[], RETENTION, &[]] {
-        let member = super::InProcess::start(flags).await;
-        play(&member.server, "a=1 a=2 a=3 compact").await;
+        let member = TestServer::new(Setup::new(flags).with_seed(1).start().await);
+        play(&member, "a=1 a=2 a=3 compact").await;
         members.push(member);
     }
-    let client = over([0, 1, 2].map(|n| members[n].route.clone())).build().unwrap();
+    let client = over([0, 1, 2].map(|n| members[n].other_network())).build().unwrap();
     let followers = (0..20).map(async |_| {
         let mut follow = client.follow(KeyRange::all()).resume(stentor_client::Revision::FIRST.into(), []);
         assert_eq!(next(&mut follow).await, "a=1");

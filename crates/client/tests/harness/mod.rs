@@ -1,5 +1,6 @@
 //! A member in this process, and clients that reach it over a link with faults. Tests pause tokio's clock.
 
+mod in_process;
 mod route;
 
 use std::collections::HashMap;
@@ -9,13 +10,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub(crate) use in_process::fixture;
 pub(crate) use route::{Route, over};
 use stentor_client::{Client, ClientBuilder, ErrorKind, Result, Revision};
 pub(crate) use stentor_harness::in_process::until;
 use stentor_harness::in_process::{Disks, Setup, TestCluster, TestMember};
 use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_server::config::Config;
-use stentor_server::metrics::Metrics;
+use stentor_server::ops::metrics::Metrics;
 use stentor_state::snapshot::{RestoreOptions, restore};
 use stentor_transport::{Admitted, App, Interceptor, MemoryPort, Server};
 use tokio::io::DuplexStream;
@@ -63,7 +65,7 @@ impl TestServer {
 
     /// Starts a cluster with this id from a backup of the member.
     pub(crate) async fn restored_as(&self, cluster_id: u64) -> TestServer {
-        let mut reader = self.member.node.store().snapshot("test").unwrap();
+        let mut reader = self.node.store().snapshot("test").unwrap();
         let backup: Vec<u8> = std::iter::from_fn(|| reader.next_chunk(1 << 20).unwrap()).flatten().collect();
         let disks = Disks::new();
         restore(&mut &backup[..], &MemoryEngine::open(&disks.engine()).unwrap(), &RestoreOptions::default()).unwrap();
@@ -87,6 +89,18 @@ impl TestServer {
         self.network.builder()
     }
 
+    /// Returns a client whose call timeout leaves time to retry a call.
+    pub(crate) fn retrying_client(&self) -> Client {
+        self.builder().call_timeout(Duration::from_secs(30)).build().unwrap()
+    }
+
+    /// Waits for a write after revision `before` while responses are dropped, and then lets the client reconnect.
+    pub(crate) async fn lose_response(&self, before: i64) {
+        until(|| self.revision() > before).await;
+        self.network.cut();
+        self.network.drop_responses(false);
+    }
+
     /// Returns another route to the member.
     pub(crate) fn other_network(&self) -> Route {
         Route::to(self.port())
@@ -106,7 +120,7 @@ impl TestServer {
             true => Err(tonic::Status::unknown("refused by a proxy").into()),
             false => Ok(Admitted::default()),
         });
-        let listener = self.listen(self.member.app().with_interceptor(interceptor));
+        let listener = self.listen(self.app().with_interceptor(interceptor));
         (Route::to(listener.port()), listener)
     }
 
@@ -137,7 +151,7 @@ impl TestServer {
 
     /// Serves under an address, and passes its connections through `wrap`.
     pub(crate) fn open_with(&self, address: &str, wrap: Wrap) {
-        let listener = self.listen(self.member.app());
+        let listener = self.listen(self.app());
         self.listeners.lock().unwrap().insert(address.to_owned(), (listener, wrap));
     }
 
@@ -196,11 +210,11 @@ pub(crate) fn refusing_server(code: &'static str, message: &'static str) -> (Tes
     let headers = [("content-type", "application/grpc"), ("grpc-status", code), ("grpc-message", message)];
     let calls = Arc::new(AtomicU64::new(0));
     let counted = calls.clone();
-    let answer = move || {
+    let response = move || {
         counted.fetch_add(1, Ordering::Relaxed);
         std::future::ready(headers)
     };
-    (TestListener::of_handler(axum::routing::any(answer)), calls)
+    (TestListener::of_handler(axum::routing::any(response)), calls)
 }
 
 /// Checks that a call failed with this kind of error.

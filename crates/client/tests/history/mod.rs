@@ -134,7 +134,7 @@ async fn later_pages_ignore_writes_after_the_first_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scan_ends_if_another_cluster_answers() {
+async fn a_scan_ends_if_another_cluster_responds() {
     let (server, other) =
         (TestServer::of_cluster(1).await, TestServer::with_flags(&["--initial-cluster-token=b"]).await);
     for server in [&server, &other] {

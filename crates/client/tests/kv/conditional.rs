@@ -5,13 +5,8 @@ use tokio::task::JoinHandle;
 
 use crate::harness::{TestServer, failed, until};
 
-/// Returns a client with a timeout that is long enough for a second attempt.
-fn patient(server: &TestServer) -> Client {
-    server.builder().call_timeout(Duration::from_secs(30)).build().unwrap()
-}
-
-/// Runs a write that the member applies, and drops the answer. The client retries it after `between` has finished.
-async fn lose_answer<F>(server: &TestServer, sent: F, between: impl AsyncFnOnce()) -> Result<Swap>
+/// Runs a write that the member applies, and drops the response. The client retries it after `between` has finished.
+async fn lose_response<F>(server: &TestServer, sent: F, between: impl AsyncFnOnce()) -> Result<Swap>
 where
     F: Future<Output = Result<Swap>> + Send + 'static,
 {
@@ -55,28 +50,28 @@ async fn conditional_writes_require_the_known_revision() {
 #[tokio::test(start_paused = true)]
 async fn conditional_writes_are_not_retried_by_default() {
     let server = TestServer::start().await;
-    let client = patient(&server);
+    let client = server.retrying_client();
     let swap = client.create("/a", "1").into_future();
-    failed(lose_answer(&server, swap, async || {}).await, ErrorKind::Ambiguous);
+    failed(lose_response(&server, swap, async || {}).await, ErrorKind::Ambiguous);
     assert_eq!(server.revision(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_retry_that_finds_a_change_is_ambiguous_without_a_unique_value() {
     let server = TestServer::start().await;
-    let client = patient(&server);
+    let client = server.retrying_client();
     let swap = client.create("/a", "1").retry_guarded().into_future();
-    failed(lose_answer(&server, swap, async || {}).await, ErrorKind::Ambiguous);
+    failed(lose_response(&server, swap, async || {}).await, ErrorKind::Ambiguous);
 
     let swap = client.create("/b", "unlike any other").retry_guarded().unique_value().into_future();
-    let done = lose_answer(&server, swap, async || {}).await.unwrap();
+    let done = lose_response(&server, swap, async || {}).await.unwrap();
     assert_eq!(done, Swap::Done(Revision::new(server.revision()).unwrap()));
 
     // The key is overwritten before the retry. The overwritten value may have been ours, so the outcome is unknown.
     let known = client.get("/b").await.unwrap().unwrap().mod_revision();
     let other = bystander(&server);
     let swap = client.replace("/b", "2", known).retry_guarded().unique_value().into_future();
-    let swap = lose_answer(&server, swap, async || {
+    let swap = lose_response(&server, swap, async || {
         other.put("/b", "3").await.unwrap();
     });
     failed(swap.await, ErrorKind::Ambiguous);
@@ -86,12 +81,12 @@ async fn a_retry_that_finds_a_change_is_ambiguous_without_a_unique_value() {
 #[tokio::test(start_paused = true)]
 async fn a_created_and_deleted_key_is_not_created_again() {
     let server = TestServer::start().await;
-    let client = patient(&server);
+    let client = server.retrying_client();
     let creation = client.create("/a", "1").retry_guarded();
     let replacement = client.replace("/a", "1", Revision::ZERO).retry_guarded();
     for creation in [creation.clone(), creation.unique_value(), replacement] {
         let before = server.revision();
-        let swap = lose_answer(&server, creation.into_future(), async || {
+        let swap = lose_response(&server, creation.into_future(), async || {
             server.delete("/a").await;
         });
         failed(swap.await, ErrorKind::Ambiguous);
@@ -102,7 +97,7 @@ async fn a_created_and_deleted_key_is_not_created_again() {
 #[tokio::test(start_paused = true)]
 async fn lost_requests_are_retried() {
     let server = TestServer::start().await;
-    let client = patient(&server);
+    let client = server.retrying_client();
     let known = client.put("/a", "1").await.unwrap();
     server.network.drop_requests(true);
     let swap = tokio::spawn(client.replace("/a", "2", known).retry_guarded().into_future());
@@ -117,17 +112,17 @@ async fn lost_requests_are_retried() {
 #[tokio::test(start_paused = true)]
 async fn the_current_key_decides_the_outcome_of_a_removal() {
     let server = TestServer::start().await;
-    let client = patient(&server);
+    let client = server.retrying_client();
     let known = client.put("/a", "1").await.unwrap();
     let swap = client.delete_unchanged("/a", known).retry_guarded().into_future();
-    failed(lose_answer(&server, swap, async || {}).await, ErrorKind::Ambiguous);
+    failed(lose_response(&server, swap, async || {}).await, ErrorKind::Ambiguous);
     assert_eq!(client.get("/a").await.unwrap(), None);
 
     // The key is created again before the retry. It was deleted before that, by this client or another one.
     let known = client.put("/b", "1").await.unwrap();
     let other = bystander(&server);
     let swap = client.delete_unchanged("/b", known).retry_guarded().into_future();
-    let swap = lose_answer(&server, swap, async || {
+    let swap = lose_response(&server, swap, async || {
         other.put("/b", "2").await.unwrap();
     });
     failed(swap.await, ErrorKind::Ambiguous);

@@ -148,13 +148,13 @@ async fn compaction_drops_history() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn compaction_succeeds_after_a_lost_answer() {
+async fn compaction_succeeds_after_a_lost_response() {
     let server = TestServer::start().await;
     let client = server.builder().call_timeout(Duration::from_secs(30)).build().unwrap();
     let new = client.put("/a", "1").await.unwrap();
     server.network.drop_responses(true);
     let compact = tokio::spawn(client.compact(new).into_future());
-    let compacted = || server.member.node.view().compacted() == Some(new);
+    let compacted = || server.node.view().compacted() == Some(new);
     crate::harness::until(compacted).await;
     server.network.cut();
     server.network.drop_responses(false);

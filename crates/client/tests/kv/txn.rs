@@ -138,7 +138,7 @@ async fn only_a_transaction_that_writes_can_be_ambiguous() {
     let client = server.client();
     let before = client.put("/a", "1").await.unwrap();
 
-    // The member applies the transaction, but its answer is lost.
+    // The member applies the transaction, but its response is lost.
     server.network.drop_responses(true);
     let write = tokio::spawn(client.txn().then(put("/a", "2")).into_future());
     until(|| server.revision() > before.get()).await;

@@ -91,7 +91,7 @@ async fn renewals_move_away_from_a_silent_member() {
         let lease = client.lease(ttl).await.unwrap();
         client.put("/svc/a", "1").lease(&lease).await.unwrap();
         for round in 0..10 {
-            // The connection remains open, but answers are lost.
+            // The connection remains open, but responses are lost.
             let silent = &networks[round % 2];
             silent.drop_responses(true);
             let doubted = tokio::time::timeout(ttl * 4 / 3, lease.doubted()).await;

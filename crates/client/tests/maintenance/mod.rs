@@ -176,12 +176,12 @@ async fn unlimited_calls_fail_if_no_member_is_reachable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unlimited_calls_wait_for_their_answer() {
+async fn unlimited_calls_wait_for_their_response() {
     let client = scripted::client(|_| Err(End::Never)).build().unwrap();
     let member = client.member("a:1").unwrap();
     for call in Endless::ALL {
-        let answered = tokio::time::timeout(Duration::from_secs(3600), call.call(&client, &member));
-        assert!(answered.await.is_err(), "{call:?}");
+        let returned = tokio::time::timeout(Duration::from_secs(3600), call.call(&client, &member));
+        assert!(returned.await.is_err(), "{call:?}");
     }
 }
 

@@ -8,44 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use stentor_client::{ErrorKind, KeyRange, KeyValue, Reflector, Revision, Snapshot, Subscription};
+use stentor_client::{ErrorKind, KeyRange, KeyValue, Reflector, Revision, Subscription};
 
+use crate::common::reflector::{apply, contents, next_changes, pairs, shape, text};
 use crate::harness::{Route, TestServer, failed, refusing_server, soon, until};
-
-fn text(pair: &KeyValue) -> (String, String) {
-    (pair.key_str().unwrap().to_owned(), pair.value_str().unwrap().to_owned())
-}
-
-fn contents(snapshot: &Snapshot) -> BTreeMap<String, String> {
-    snapshot.iter().map(|pair| text(pair)).collect()
-}
-
-fn pairs<const N: usize>(pairs: [(&str, &str); N]) -> BTreeMap<String, String> {
-    pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
-}
-
-type Changes = BTreeMap<bytes::Bytes, Option<Arc<KeyValue>>>;
-
-/// Formats the changes as `+key` and `-key`.
-fn shape(changes: &Changes) -> Vec<String> {
-    changes
-        .iter()
-        .map(|(key, pair)| format!("{}{}", if pair.is_some() { '+' } else { '-' }, key.escape_ascii()))
-        .collect()
-}
-
-async fn next_changes(subscription: &mut Subscription) -> Changes {
-    soon(subscription.changed()).await.unwrap()
-}
-
-/// Applies changes to a subscriber's state.
-fn apply(has: &mut BTreeMap<String, String>, changes: &Changes) {
-    for (key, pair) in changes {
-        let before = has.remove(std::str::from_utf8(key).unwrap());
-        assert!(before.is_some() || pair.is_some(), "{key:?} is deleted, but unknown");
-        has.extend(pair.as_deref().map(text));
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn reflector_reads_match_the_store() {
@@ -73,78 +39,12 @@ async fn reflector_reads_match_the_store() {
     let beside = client.put("/b", "1").await.unwrap();
     soon(copy.wait_for(beside)).await.unwrap();
     assert!(copy.revision() >= beside);
-    assert!(begun.elapsed() < Duration::from_secs(5), "waited for a note by the clock: {:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(5), "waited for a notification by the clock: {:?}", begun.elapsed());
 
     let status = copy.status();
     assert_eq!((status.len, status.lists, status.ended), (3, 1, false));
     assert!(status.out_of_sync.is_none() && status.last_error.is_none(), "{status:?}");
     assert!(format!("{copy:?}").contains("Reflector"));
-}
-
-/// The history is compacted while the client is disconnected. The range is listed again, and only the differences are
-/// reported.
-#[tokio::test(start_paused = true)]
-async fn compaction_during_an_outage_is_resolved_by_a_difference() {
-    let member = TestServer::of_cluster(1).await;
-    let network = member.other_network();
-    for key in ["a", "b", "c", "d", "e"] {
-        member.put(key, "1").await;
-    }
-    let copy = network.client().reflect(KeyRange::all()).start();
-    soon(copy.ready()).await.unwrap();
-    until(|| copy.status().out_of_sync.is_none()).await;
-    let (snapshot, mut changes) = copy.subscribe();
-    let before = copy.revision();
-
-    network.disconnect();
-    until(|| copy.status().out_of_sync.is_some()).await;
-    member.delete("c").await;
-    member.put("b", "2").await;
-    member.put("bb", "1").await;
-    // Restores the previous value, so that no difference is reported.
-    member.put("x", "1").await;
-    member.delete("x").await;
-    let newest = member.delete("e").await;
-    member.compact(newest).await;
-    assert_eq!((copy.len(), copy.revision()), (5, before));
-    network.join(member.port());
-
-    let difference = next_changes(&mut changes).await;
-    assert_eq!(shape(&difference), ["+b", "+bb", "-c", "-e"]);
-    assert_eq!(copy.revision(), newest);
-    let mut has = contents(&snapshot);
-    apply(&mut has, &difference);
-    assert_eq!(has, pairs([("a", "1"), ("b", "2"), ("bb", "1"), ("d", "1")]));
-    assert_eq!(has, contents(&copy.snapshot()));
-
-    // Updates continue afterwards.
-    until(|| copy.status().out_of_sync.is_none()).await;
-    let status = copy.status();
-    assert_eq!(status.lists, 2);
-    let error = status.last_error.unwrap();
-    assert_eq!((error.kind(), error.compact_revision()), (ErrorKind::Compacted, Some(newest)), "{error}");
-    let written = member.put("f", "1").await;
-    let next = next_changes(&mut changes).await;
-    assert_eq!((shape(&next), copy.revision()), (vec!["+f".to_owned()], written));
-}
-
-/// Without compaction, the range is not listed again.
-#[tokio::test(start_paused = true)]
-async fn a_disconnect_alone_requires_no_new_list() {
-    let member = TestServer::of_cluster(1).await;
-    let network = member.other_network();
-    let copy = network.client().reflect(KeyRange::all()).start();
-    soon(copy.ready()).await.unwrap();
-    let (_, mut changes) = copy.subscribe();
-    for round in 0..3 {
-        network.disconnect();
-        until(|| copy.status().out_of_sync.is_some()).await;
-        let written = member.put("a", &round.to_string()).await;
-        network.join(member.port());
-        let next = next_changes(&mut changes).await;
-        assert_eq!((next.len(), copy.revision()), (1, written));
-    }
-    assert_eq!(copy.status().lists, 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,32 +71,6 @@ async fn a_replaced_store_is_merged_as_a_difference() {
     let written = new.put("new", "2").await;
     let next = next_changes(&mut changes).await;
     assert_eq!((shape(&next), copy.revision()), (vec!["+new".to_owned()], written));
-}
-
-#[tokio::test(start_paused = true)]
-async fn late_subscribers_receive_a_snapshot_and_all_changes() {
-    let member = TestServer::of_cluster(1).await;
-    let copy = member.other_network().client().reflect(KeyRange::all()).start();
-    // Subscribes before the copy has any data.
-    let (snapshot, early) = copy.subscribe();
-    assert!(snapshot.is_empty() && snapshot.revision() == Revision::ZERO);
-    let mut subscribers = vec![(contents(&snapshot), early)];
-    let mut newest = Revision::ZERO;
-    for n in 0..200 {
-        let key = format!("{:02}", n * 7 % 23);
-        newest = if n % 5 == 4 { member.delete(&key).await } else { member.put(&key, &n.to_string()).await };
-        if n % 20 == 7 {
-            let (snapshot, changes) = copy.subscribe();
-            subscribers.push((contents(&snapshot), changes));
-        }
-    }
-    soon(copy.wait_for(newest)).await.unwrap();
-    let now = contents(&copy.snapshot());
-    for (mut has, mut changes) in subscribers {
-        while has != now {
-            apply(&mut has, &next_changes(&mut changes).await);
-        }
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ use crate::transport::scripted;
 const OLD: u64 = 7;
 const NEW: u64 = 8;
 
-/// Returns a client that reaches the old cluster until that has answered one range request, and the new one afterwards.
+/// Returns a client that reaches the old cluster until that has served one range request, and the new one afterwards.
 /// Each cluster has a key named after it, and more keys than fit on a page.
 fn client(new_is_behind: bool) -> Client {
     let replaced = Arc::new(AtomicBool::new(false));

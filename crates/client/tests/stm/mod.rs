@@ -1,6 +1,6 @@
-//! Tests of optimistic transactions: their isolation, and commits without an answer.
+//! Tests of optimistic transactions: their isolation, and commits without a response.
 
-mod unanswered;
+mod lost;
 
 use std::future::IntoFuture as _;
 use std::sync::Arc;
@@ -8,14 +8,10 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use stentor_client::monitoring::{Counter, Metrics};
 use stentor_client::stm::Transaction;
-use stentor_client::{Client, Error, ErrorKind, KeyRange, Result, Revision};
+use stentor_client::{Error, ErrorKind, KeyRange, Result, Revision};
 
+use crate::common::stm::number;
 use crate::harness::{TestServer, failed};
-
-async fn number(t: &Transaction, key: &str) -> Result<u64> {
-    let value = t.get(key).await?;
-    Ok(value.map_or(0, |value| std::str::from_utf8(&value).unwrap().parse().unwrap()))
-}
 
 /// Reads a key through a separate client.
 async fn stored(server: &TestServer, key: &str) -> Option<String> {
@@ -25,42 +21,6 @@ async fn stored(server: &TestServer, key: &str) -> Option<String> {
 
 fn some(value: &str) -> Option<String> {
     Some(value.to_owned())
-}
-
-/// Transfers 1 between two accounts, and increments a counter. Returns the number of attempts.
-async fn move_one(client: &Client, from: &'static str, to: &'static str) -> u32 {
-    let run = client.stm(|t| async move {
-        let (has, gets, count) = (number(&t, from).await?, number(&t, to).await?, number(&t, "n").await?);
-        t.put(from, (has - 1).to_string());
-        t.put(to, (gets + 1).to_string());
-        t.put("n", (count + 1).to_string());
-        Ok(())
-    });
-    run.attempts(1000).await.unwrap().attempts
-}
-
-#[tokio::test(start_paused = true)]
-async fn concurrent_counters_and_transfers_are_consistent() {
-    let server = TestServer::start().await;
-    let client = server.client();
-    client.put_all([("a", "100"), ("b", "100"), ("c", "100")]).await.unwrap();
-    let mut running = tokio::task::JoinSet::new();
-    for (from, to) in [("a", "b"), ("b", "c"), ("c", "a"), ("b", "a"), ("a", "c")] {
-        let client = server.other_network().client();
-        running.spawn(async move {
-            let mut attempts = 0;
-            for _ in 0..20 {
-                attempts += move_one(&client, from, to).await;
-            }
-            attempts
-        });
-    }
-    let attempts: u32 = running.join_all().await.into_iter().sum();
-    assert!(attempts > 100, "no transactions have conflicted: {attempts}");
-    assert_eq!(stored(&server, "n").await, some("100"));
-    let all = client
-        .stm(async |t: Transaction| Ok(number(&t, "a").await? + number(&t, "b").await? + number(&t, "c").await?));
-    assert_eq!(all.await.unwrap().value, 300);
 }
 
 /// Runs a transaction while other clients write between the reads of its first attempt. Returns the value of "b" that

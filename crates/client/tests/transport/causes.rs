@@ -21,7 +21,7 @@ async fn errors_of_connections_are_kept_and_reported_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_without_a_quorum_say_which_endpoints_answer() {
+async fn calls_without_a_quorum_say_which_endpoints_respond() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.until_leader(&[1, 2, 3]).await;
     for other in cluster.others(leader) {

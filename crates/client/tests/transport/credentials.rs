@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::harness::{failed, soon, until};
-use crate::transport::scripted::{self, Answer, Asked};
+use crate::transport::scripted::{self, Asked, Response};
 
 /// Simulated server that accepts one password and one token.
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl Gate {
         Arc::new(Gate { password: Mutex::new(password.into()), token: Mutex::new(token.into()), ..Gate::default() })
     }
 
-    fn answer(&self, asked: &Asked) -> Answer {
+    fn respond(&self, asked: &Asked) -> Response {
         if asked.path.ends_with("/Authenticate") {
             self.logins.fetch_add(1, Ordering::Relaxed);
             let request: AuthenticateRequest = asked.message();
@@ -52,7 +52,7 @@ impl Gate {
 
 fn client(gate: &Arc<Gate>) -> ClientBuilder {
     let gate = gate.clone();
-    scripted::client(move |asked| gate.answer(&asked))
+    scripted::client(move |asked| gate.respond(&asked))
 }
 
 /// Source of credentials that returns its current secret, or fails if it has none. Counts the requests.
@@ -60,7 +60,7 @@ fn client(gate: &Arc<Gate>) -> ClientBuilder {
 struct Vault {
     secret: Arc<Mutex<Option<Secret>>>,
     asked: Arc<AtomicU64>,
-    /// Makes the source stop answering.
+    /// Makes the source stop responding.
     silent: Arc<AtomicBool>,
 }
 
@@ -131,19 +131,19 @@ enum Refuses {
 fn refused(gate: &Arc<Gate>, refuses: Refuses) -> stentor_client::ClientBuilder {
     let gate = gate.clone();
     let header = Some(ResponseHeader { revision: 5, ..ResponseHeader::default() });
-    scripted::client(move |asked| match gate.answer(&asked) {
+    scripted::client(move |asked| match gate.respond(&asked) {
         Err(refusal) if refuses == Refuses::Calls => Err(refusal),
         _ if asked.path.ends_with("/Range") => Ok(RangeResponse { header, ..RangeResponse::default() }.encode_to_vec()),
         Err(refusal) if refuses == Refuses::Streams => Err(refusal),
-        answer if asked.path.ends_with("/Watch") => {
+        checked if asked.path.ends_with("/Watch") => {
             let mut response = WatchResponse { header, created: true, ..WatchResponse::default() };
-            if let (Err(_), Refuses::Watchers(error)) = (answer, refuses) {
+            if let (Err(_), Refuses::Watchers(error)) = (checked, refuses) {
                 (response.canceled, response.watch_id) = (true, -1);
                 response.cancel_reason = error.text().to_owned();
             }
             Ok(scripted::frames([response]))
         }
-        answer => answer,
+        response => response,
     })
 }
 
@@ -240,11 +240,11 @@ async fn a_jwt_is_replaced_before_it_expires() {
 async fn an_idle_client_logs_in_before_its_next_call() {
     let gate = Gate::new("secret", "t-1");
     let refusals = Arc::new(AtomicU64::new(0));
-    let (answers, counted) = (gate.clone(), refusals.clone());
+    let (server, counted) = (gate.clone(), refusals.clone());
     let client = scripted::client(move |asked| {
-        let answer = answers.answer(&asked);
-        counted.fetch_add(answer.is_err().into(), Ordering::Relaxed);
-        answer
+        let response = server.respond(&asked);
+        counted.fetch_add(response.is_err().into(), Ordering::Relaxed);
+        response
     });
     let client = client.credentials("me", "secret").build().unwrap();
     for _ in 0..10 {
@@ -299,10 +299,10 @@ async fn calls_with_a_valid_token_do_not_wait() {
     let gate = Gate::new("", "jwt-1");
     let vault = Vault::default();
     vault.put(Secret::token("jwt-1"));
-    let answers = gate.clone();
+    let server = gate.clone();
     let client = scripted::client(move |asked| match asked.path.ends_with("/Put") {
         true => Err(EtcdError::InvalidAuthToken.into()),
-        false => answers.answer(&asked),
+        false => server.respond(&asked),
     });
     let client = with_vault(client, &vault);
     assert_eq!(get(&client).await, Ok(()));
@@ -387,10 +387,10 @@ async fn calls_refused_as_outdated_are_retried_after_a_pause() {
 #[tokio::test(start_paused = true)]
 async fn learners_accept_the_tokens_of_other_members() {
     let gate = Gate::new("secret", "t-1");
-    let answers = gate.clone();
+    let server = gate.clone();
     let client = scripted::client(move |asked| {
         let by_learner = asked.endpoint == "b:1" && asked.path.ends_with("/Authenticate");
-        if by_learner { Err(EtcdError::NotSupportedForLearner.into()) } else { answers.answer(&asked) }
+        if by_learner { Err(EtcdError::NotSupportedForLearner.into()) } else { server.respond(&asked) }
     });
     let client = client.credentials("me", "secret").build().unwrap();
     let learner = client.member("b:1").unwrap();

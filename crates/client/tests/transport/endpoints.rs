@@ -240,7 +240,7 @@ async fn a_proxy_without_a_backend_is_avoided_until_it_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_waits_for_answers_tries_another_endpoint_after_a_slow_failure() {
+async fn a_client_that_waits_for_responses_tries_another_endpoint_after_a_slow_failure() {
     let cut_off = Mutex::new(None);
     let client = scripted::busy_client(Duration::from_secs(7), move |asked| {
         if asked.path.ends_with("/Status") {
@@ -250,7 +250,7 @@ async fn a_client_that_waits_for_answers_tries_another_endpoint_after_a_slow_fai
         let fails = *cut_off.lock().unwrap().get_or_insert_with(|| asked.endpoint.clone()) == asked.endpoint;
         if fails { Err(EtcdError::Timeout.into()) } else { Ok(RangeResponse::default().encode_to_vec()) }
     });
-    let client = client.call_timeout(Duration::from_secs(5)).wait_for_answers().build().unwrap();
+    let client = client.call_timeout(Duration::from_secs(5)).wait_for_responses().build().unwrap();
     client.set_endpoints(["a:1", "b:1"]).unwrap();
     assert_eq!(soon(client.get("k")).await.unwrap(), None);
 }

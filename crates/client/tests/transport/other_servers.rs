@@ -1,4 +1,4 @@
-//! Tests of endpoints that accept connections, but don't answer or are not etcd servers.
+//! Tests of endpoints that accept connections, but don't respond or are not etcd servers.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::harness::{TestServer, soon};
 use crate::transport::scripted::{self, End};
 
 /// Returns a client of a server that reads the HTTP/2 preface, sends these bytes and closes the connection.
-fn that_answers(bytes: &'static [u8]) -> ClientBuilder {
-    let answer = move |mut pipe: DuplexStream| async move {
+fn that_sends(bytes: &'static [u8]) -> ClientBuilder {
+    let response = move |mut pipe: DuplexStream| async move {
         pipe.read_exact(&mut [0; 24]).await?;
         pipe.write_all(bytes).await
     };
-    scripted::connected(move |pipe| drop(tokio::spawn(answer(pipe))))
+    scripted::connected(move |pipe| drop(tokio::spawn(response(pipe))))
 }
 
 /// Returns a client of a server that accepts connections and never sends anything.
@@ -56,10 +56,10 @@ async fn a_silent_endpoint_hardly_delays_the_first_call() {
 async fn connect_errors_identify_other_servers() {
     let refusing = |end: End| scripted::client(move |_| Err(end));
     for (builder, kind, says) in [
-        (that_answers(&[21, 3, 3, 0, 2, 2, 50]), ErrorKind::Tls, "the server expects TLS: use https://"),
-        (that_answers(b""), ErrorKind::Unavailable, "without an answer; if it expects TLS, use https://"),
-        (that_answers(b"HTTP/1.1 400 Bad Request\r\n\r\n"), ErrorKind::Unavailable, "not an etcd server"),
-        (that_is_silent(), ErrorKind::Unavailable, "accepts connections, but does not answer"),
+        (that_sends(&[21, 3, 3, 0, 2, 2, 50]), ErrorKind::Tls, "the server expects TLS: use https://"),
+        (that_sends(b""), ErrorKind::Unavailable, "without a response; if it expects TLS, use https://"),
+        (that_sends(b"HTTP/1.1 400 Bad Request\r\n\r\n"), ErrorKind::Unavailable, "not an etcd server"),
+        (that_is_silent(), ErrorKind::Unavailable, "accepts connections, but does not respond"),
         (refusing(End::Status(12, "unknown service")), ErrorKind::Unavailable, "a:1 does not serve clients of etcd"),
         (refusing(End::Http(404)), ErrorKind::Unavailable, "a:1 does not serve clients of etcd"),
     ] {

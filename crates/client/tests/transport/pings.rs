@@ -16,7 +16,7 @@ const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 const ENHANCE_YOUR_CALM: u32 = 11;
 
-/// Answers only pings, and closes the connection at the second one. Records the time of each ping since the connection
+/// Acknowledges only pings, and closes the connection at the second one. Records the time of each ping since the connection
 /// was opened.
 async fn serve(mut pipe: DuplexStream, pings: Arc<Mutex<Vec<Vec<Duration>>>>) -> std::io::Result<()> {
     let began = Instant::now();

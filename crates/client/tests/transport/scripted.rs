@@ -1,4 +1,4 @@
-//! Simulated server with answers defined by the test, for behaviour that a real member never shows.
+//! Simulated server with responses defined by the test, for behaviour that a real member never shows.
 
 use std::io;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::SendStream;
 use h2::server::SendResponse;
-use http::{HeaderMap, Response};
+use http::HeaderMap;
 use prost::Message;
 use stentor_client::{Client, ClientBuilder};
 use stentor_proto::EtcdError;
@@ -24,7 +24,7 @@ pub(crate) struct Asked {
 }
 
 /// Encoded response. For a request on a watch stream, which remains open, any number of messages encoded by [`frames`].
-pub(crate) type Answer = Result<Vec<u8>, End>;
+pub(crate) type Response = Result<Vec<u8>, End>;
 
 /// End of a call or watch stream.
 #[derive(Clone, Copy, Debug)]
@@ -65,15 +65,16 @@ impl Asked {
     }
 }
 
-/// Returns a client of a server that answers each call with `answer`.
-pub(crate) fn client(answer: impl Fn(Asked) -> Answer + Send + Sync + 'static) -> ClientBuilder {
-    busy_client(Duration::ZERO, answer)
+/// Returns a client of a server that gets the response to each call from `script`.
+pub(crate) fn client(script: impl Fn(Asked) -> Response + Send + Sync + 'static) -> ClientBuilder {
+    busy_client(Duration::ZERO, script)
 }
 
 /// Like [`client`], but the server processes one request after the other, and each one takes this time.
-pub(crate) fn busy_client(time: Duration, answer: impl Fn(Asked) -> Answer + Send + Sync + 'static) -> ClientBuilder {
-    let (answer, turn) = (Arc::new(answer), Arc::new(Mutex::new(time)));
-    connected(move |pipe| drop(tokio::spawn(serve(pipe, turn.clone(), answer.clone()))))
+pub(crate) fn busy_client(time: Duration, script: impl Fn(Asked) -> Response + Send + Sync + 'static) -> ClientBuilder {
+    let script = Arc::new(script);
+    let turn = Arc::new(Mutex::new(time));
+    connected(move |pipe| drop(tokio::spawn(serve(pipe, turn.clone(), script.clone()))))
 }
 
 /// Creates a client that passes the server side of each connection to `accept`.
@@ -86,17 +87,18 @@ pub(crate) fn connected(accept: impl Fn(DuplexStream) + Send + Sync + 'static) -
 }
 
 /// Serves a connection. `turn` contains the time per request, and is locked by the current one.
-async fn serve(pipe: DuplexStream, turn: Arc<Mutex<Duration>>, answer: Arc<dyn Fn(Asked) -> Answer + Send + Sync>) {
+async fn serve(pipe: DuplexStream, turn: Arc<Mutex<Duration>>, script: Arc<dyn Fn(Asked) -> Response + Send + Sync>) {
     let mut connection = h2::server::handshake(pipe).await.unwrap();
     while let Some(Ok((request, respond))) = connection.accept().await {
-        let (answer, turn) = (answer.clone(), turn.clone());
+        let script = script.clone();
+        let turn = turn.clone();
         tokio::spawn(async move {
-            let answer = async |asked| {
+            let process = async |asked| {
                 let time = turn.lock().await;
                 if !time.is_zero() {
                     tokio::time::sleep(*time).await;
                 }
-                answer(asked)
+                script(asked)
             };
             let (head, mut stream) = request.into_parts();
             let mut reply = Reply { respond, begun: None };
@@ -110,14 +112,14 @@ async fn serve(pipe: DuplexStream, turn: Arc<Mutex<Duration>>, answer: Arc<dyn F
                 stream.flow_control().release_capacity(part.len()).unwrap();
                 body.extend_from_slice(&part);
                 while let Some(request) = is_watch.then(|| split_frame(&mut body)).flatten() {
-                    match answer(asked(request)).await {
+                    match process(asked(request)).await {
                         Ok(messages) => reply.send(messages),
                         Err(end) => return reply.end(end),
                     }
                 }
             }
             if !is_watch {
-                match answer(asked(body.freeze())).await {
+                match process(asked(body.freeze())).await {
                     Ok(message) => {
                         reply.send(frame(&message));
                         reply.end(End::Status(0, ""));
@@ -140,7 +142,7 @@ impl Reply {
     fn stream(&mut self) -> &mut SendStream<Bytes> {
         let respond = &mut self.respond;
         self.begun.get_or_insert_with(|| {
-            let head = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+            let head = http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
             respond.send_response(head, false).unwrap()
         })
     }
@@ -159,10 +161,10 @@ impl Reply {
             }
             End::NoStatus => drop(self.stream().send_data(Bytes::new(), true)),
             End::Http(status) => {
-                let head = Response::builder().status(status).body(()).unwrap();
+                let head = http::Response::builder().status(status).body(()).unwrap();
                 self.respond.send_response(head, true).unwrap();
             }
-            End::Never => panic!("a watch stream that stays open is an answer of no messages"),
+            End::Never => panic!("a watch stream that stays open is a response of no messages"),
         }
     }
 }

@@ -127,3 +127,8 @@ async fn short_leases_survive_a_silent_host() {
         assert!(doubted.is_err(), "seed {seed}: {doubted:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn clients_leave_half_open_connections() {
+    crate::common::ends::half_open(crate::harness::fixture(&[]).await).await.unwrap();
+}

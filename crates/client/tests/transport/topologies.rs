@@ -26,7 +26,7 @@ enum Topology {
     OneName,
     /// Takes turns for each connection, and has no health checks.
     TcpBalancer,
-    /// Takes turns for each call, answers pings itself, and has neither health checks nor timeouts.
+    /// Takes turns for each call, acknowledges pings itself, and has neither health checks nor timeouts.
     Http2Proxy,
     /// A TCP balancer behind a link with a round trip of 200 ms.
     SlowLink,

@@ -41,7 +41,7 @@ async fn told(version: &'static str) -> Vec<String> {
     let _watches = watches(&client, 300).await;
     // The client requests the version once per stream.
     until(|| asked.load(Ordering::Relaxed) == 2).await;
-    // Lets the client receive the answers before it is closed.
+    // Lets the client receive the responses before it is closed.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     drop(client);
     let mut found = Vec::new();
@@ -67,7 +67,7 @@ async fn watches(client: &Client, count: usize) -> Vec<stentor_client::Watch> {
 async fn versions_with_known_bugs_are_reported_once() {
     let flawed = told("3.5.1").await;
     assert_eq!(flawed.len(), 1, "{flawed:?}");
-    assert!(flawed[0].starts_with("a:1 3.5.1 progress notes"), "{flawed:?}");
+    assert!(flawed[0].starts_with("a:1 3.5.1 progress notifications"), "{flawed:?}");
     assert_eq!(told("3.7.3").await, Vec::<String>::new());
 }
 
@@ -99,7 +99,7 @@ async fn failed_version_requests_are_retried() {
         Ok(StatusResponse { version: "3.7.3".into(), leader: 1, ..StatusResponse::default() }.encode_to_vec())
     });
     let mut watch = soon(client.build().unwrap().watch(KeyRange::key("k")).progress()).await.unwrap();
-    // The client requests progress by itself, and trusts the answers once it knows the version.
+    // The client requests progress by itself, and trusts the responses once it knows the version.
     let item = soon(watch.next()).await.unwrap().unwrap();
     assert!(matches!(item, WatchItem::Progress(revision) if revision.get() == 6), "{item:?}");
 }

@@ -123,19 +123,19 @@ async fn lease(server: &TestServer) -> LeaseId {
 }
 
 #[tokio::test(start_paused = true)]
-async fn updates_without_an_answer_are_not_applied_twice() {
+async fn updates_without_a_response_are_not_applied_twice() {
     let server = TestServer::start().await;
     let network = &server.network;
     let counters = server.client().json::<u32>("/count/");
     counters.put("a", &0).await.unwrap();
 
-    // The answer is lost.
+    // The response is lost.
     let before = server.revision();
     let increment = counters.update("a", |count| {
         network.drop_responses(true);
         *count += 1;
     });
-    let (updated, ()) = soon(async { tokio::join!(increment, lose_answer(&server, before)) }).await;
+    let (updated, ()) = soon(async { tokio::join!(increment, server.lose_response(before)) }).await;
     failed(updated, ErrorKind::Ambiguous);
     assert_eq!(*counters.get("a").await.unwrap().unwrap().value(), 1);
 
@@ -155,13 +155,6 @@ async fn updates_without_an_answer_are_not_applied_twice() {
     let (updated, ()) = soon(async { tokio::join!(increment, cut) }).await;
     assert_eq!(*updated.unwrap().value(), 2);
     assert_eq!(*counters.get("a").await.unwrap().unwrap().value(), 2);
-}
-
-/// Breaks the connections after the next write, and delivers answers again.
-async fn lose_answer(server: &TestServer, before: i64) {
-    until(|| server.revision() > before).await;
-    server.network.cut();
-    server.network.drop_responses(false);
 }
 
 #[tokio::test(start_paused = true)]

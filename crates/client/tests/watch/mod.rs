@@ -16,19 +16,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::harness::{Route, TestServer, failed, soon};
-use crate::transport::scripted::{self, Answer, Asked, End};
+use crate::transport::scripted::{self, Asked, End, Response};
 
 /// Longer than any pause of the client.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// Returns a client of a simulated member that answers requests on watch streams with `watch`, and has default answers
+/// Returns a client of a simulated member that responds on watch streams with `watch`, and has default responses
 /// for all other calls. Its tokens are ascending numbers.
-fn member(watch: impl Fn(RequestUnion, u64) -> Answer + Send + Sync + 'static) -> ClientBuilder {
+fn member(watch: impl Fn(RequestUnion, u64) -> Response + Send + Sync + 'static) -> ClientBuilder {
     busy_member(Duration::ZERO, watch)
 }
 
 /// Like [`member`], but each request takes this time, one after the other.
-fn busy_member(time: Duration, watch: impl Fn(RequestUnion, u64) -> Answer + Send + Sync + 'static) -> ClientBuilder {
+fn busy_member(time: Duration, watch: impl Fn(RequestUnion, u64) -> Response + Send + Sync + 'static) -> ClientBuilder {
     let tokens = AtomicU64::new(0);
     scripted::busy_client(time, move |asked| match asked.path.rsplit('/').next().unwrap() {
         "Watch" => {
@@ -43,7 +43,7 @@ fn busy_member(time: Duration, watch: impl Fn(RequestUnion, u64) -> Answer + Sen
     })
 }
 
-fn other(asked: &Asked) -> Answer {
+fn other(asked: &Asked) -> Response {
     match asked.path.rsplit('/').next().unwrap() {
         "Range" => Ok(RangeResponse { header: header(), ..RangeResponse::default() }.encode_to_vec()),
         "Status" => {
@@ -59,7 +59,7 @@ fn header() -> Option<ResponseHeader> {
 }
 
 /// Confirms the creation of a watcher, with a unique id.
-fn created() -> Answer {
+fn created() -> Response {
     static IDS: AtomicI64 = AtomicI64::new(0);
     let watch_id = IDS.fetch_add(1, Ordering::Relaxed);
     Ok(scripted::frames([WatchResponse { header: header(), watch_id, created: true, ..WatchResponse::default() }]))
@@ -259,8 +259,9 @@ async fn future_watchers_do_not_block_progress_of_others() {
     server.put("later", "too early").await;
     let written = server.put("other", "v").await;
     // The server sends progress notifications only every ten minutes by default.
-    let note = timeout(Duration::from_secs(60), quiet.next()).await.expect("a note in time").unwrap().unwrap();
-    assert!(matches!(note, WatchItem::Progress(at) if at == written), "{note:?}");
+    let notification =
+        timeout(Duration::from_secs(60), quiet.next()).await.expect("a notification in time").unwrap().unwrap();
+    assert!(matches!(notification, WatchItem::Progress(at) if at == written), "{notification:?}");
     server.put("other", "v").await;
     let due = server.put("later", "due").await;
     assert_eq!(soon(later.next()).await.unwrap().unwrap().revision(), due);
@@ -387,8 +388,8 @@ async fn progress_is_trusted_if_the_version_is_hidden() {
         });
         let client = client.credentials("me", "secret").build().unwrap();
         let mut watch = client.watch(KeyRange::key("k")).progress().await.unwrap();
-        let note = soon(watch.next()).await.unwrap().unwrap();
-        assert!(matches!(note, WatchItem::Progress(at) if at.get() == 9), "{note:?}");
+        let notification = soon(watch.next()).await.unwrap().unwrap();
+        assert!(matches!(notification, WatchItem::Progress(at) if at.get() == 9), "{notification:?}");
     }
 }
 

@@ -11,81 +11,83 @@ use tokio::sync::{Notify, watch};
 /// A call to the database.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, DatabaseError>> + Send + 'a>>;
 
-/// The tables of one cluster: a head, rows, the presence of members, their mail, and pieces of snapshots.
+/// The tables of one cluster: the head, the rows, the members' heartbeats and messages, and the chunks of snapshots.
 ///
-/// The database understands none of the bytes, and never uses its clock. Ids are random and use all 64 bits.
+/// All bytes are opaque to the database, and it never uses its clock. Ids are random and use all 64 bits.
 ///
 /// Every implementation keeps these rules:
 ///
 /// - Each call is one transaction, which sees all that were committed before the call began.
-/// - A call that writes returns `Ok` only if its commit is *confirmed*: neither the commit nor anything that the call has
-///   read can be lost in a failover. After an error, the call may have had its effect, or may have it later.
+/// - A call that writes returns `Ok` only if its commit is *confirmed*: neither the commit nor anything that the call
+///   has read can be lost in a failover. After an error, the call may have had its effect, or may have it later.
 /// - A call is sent at most once.
-/// - Calls need no time limit. The caller drops those that take too long, and later ones must not queue behind them.
-/// - Exchanges are made one at a time. They may wait for mail, but not for the other calls, which may be large.
-/// - Only [`Database::create`] sets up what is missing, since a backup may be about to be restored.
+/// - Calls need no timeout. The caller drops those that take too long, and later ones must not queue behind them.
+/// - Exchanges are made one at a time. An exchange may queue behind [`Database::send_and_receive`], but not behind the
+///   other calls, which may be large.
+/// - Only [`Database::create`] creates missing tables or a missing head, since a backup may be about to be restored.
 pub trait Database: Send + Sync {
-    /// Stores the presence of a member, may append a row, and reads what is new. This is the only frequent call.
-    fn exchange(&self, exchange: Exchange) -> Call<'_, Reply>;
+    /// Stores a member's heartbeat, may append a row, and reads the new rows. This is the only frequent call.
+    fn exchange(&self, exchange: Exchange) -> Call<'_, Response>;
 
-    /// Returns the position of the last row that [has woken the others](Append::wakes_others). Hints may be lost, late or
-    /// forged.
+    /// Returns the position of the last row that was [announced](Append::notifies_peers). A hint only prompts a read:
+    /// it may be lost, late or forged.
     fn hints(&self) -> watch::Receiver<u64>;
 
-    /// Leaves mail for those of its receivers that have a presence, and takes the mail of `member`. Unlike all other
-    /// writes, this needn't be durable.
-    fn swap_mail(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>>;
+    /// Stores the `outgoing` messages, by receiver, and removes and returns those for `member`. Messages for a receiver
+    /// without a heartbeat are dropped. Unlike all other writes, this needn't be durable.
+    fn send_and_receive(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>>;
 
-    /// Is notified when there is mail for the member that makes the exchanges: usually at once, and at the latest by an
-    /// exchange that lists the members.
-    fn doorbell(&self) -> &Notify;
+    /// Returns a signal that messages wait for the member that makes the exchanges. It usually fires at once, and at
+    /// the latest with the next exchange that lists the members.
+    fn new_messages(&self) -> &Notify;
 
-    /// Describes what slows the database down and needs its administrator, if anything is known to.
+    /// Returns a warning for the administrator if something is known to slow the database down.
     fn warning(&self) -> Option<String> {
         None
     }
 
-    /// Removes the presence and the mail of a member.
+    /// Removes the heartbeat and the messages of a member.
     fn forget(&self, member: u64) -> Call<'_, ()>;
 
-    /// Creates a head with this label at [`Place::default`], unless there is a head, a row, a piece or a presence.
+    /// Creates a head with this label at [`Place::default`], unless there is a head, a row, a chunk or a heartbeat.
     fn create(&self, label: Bytes) -> Call<'_, ()>;
 
-    /// Deletes the head, and all rows, presences, mail and pieces.
+    /// Deletes the head, and all rows, heartbeats, messages and chunks.
     fn delete(&self) -> Call<'_, ()>;
 
     /// Sets [`Head::is_lost`], if the head has this label.
     fn mark_lost(&self, label: Bytes) -> Call<'_, ()>;
 
-    /// If the head has the label `old`: gives it the label `new`, clears [`Head::is_lost`], and appends `batch`. Returns
-    /// whether it did.
+    /// If the head has the label `old`: gives it the label `new`, clears [`Head::is_lost`], and appends `batch`.
+    /// Returns whether it did.
     fn reopen(&self, old: Bytes, new: Bytes, batch: Batch) -> Call<'_, bool>;
 
-    /// Makes the snapshot `id` the *draft* of the head, instead of any earlier one.
+    /// Makes snapshot `id` the head's *draft*, the only one that can be published. It replaces any earlier draft.
     fn start_snapshot(&self, id: u64) -> Call<'_, ()>;
 
-    /// Stores a piece of a snapshot. Pieces are numbered from 0, have at most a few megabytes, and are written once.
-    fn write_piece(&self, id: u64, number: u32, data: Bytes) -> Call<'_, ()>;
+    /// Stores a chunk of a snapshot. Chunks are numbered from 0, have at most a few megabytes, and are written once.
+    fn write_chunk(&self, id: u64, number: u32, data: Bytes) -> Call<'_, ()>;
 
-    /// Returns a piece of a snapshot, if it exists.
-    fn read_piece(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>>;
+    /// Returns a chunk of a snapshot, if it exists.
+    fn read_chunk(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>>;
 
     /// Sets [`Head::snapshot`], and returns whether it did. All of this must be true:
     ///
-    /// - The snapshot is the draft, and the number of its stored pieces is [`Snapshot::pieces`].
+    /// - The snapshot is the draft, and the number of its stored chunks is [`Snapshot::chunks`].
     /// - Its place is the end of the journal, or that of a row.
     /// - The head has no snapshot, or one with a lower position.
     fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool>;
 
-    /// Deletes a limited amount of what is obsolete, and returns whether there may be more. Obsolete are:
+    /// Deletes a limited amount of obsolete data, and returns whether there may be more. Obsolete data is:
     ///
     /// - rows whose position is at most `through`, and below that of the head's snapshot. The oldest ones go first.
-    /// - pieces that belong neither to the head's snapshot nor to its draft. The head must not be read earlier than the
-    ///   pieces.
+    /// - chunks that belong neither to the head's snapshot nor to its draft. The head must not be read earlier than the
+    ///   chunks.
     fn trim(&self, through: u64) -> Call<'_, bool>;
 }
 
-/// A point in the journal. Equal places have equal rows before them.
+/// A position in the journal, with the checksum of all rows up to it. Two journals that have the same place have the
+/// same rows up to there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     /// Number of rows so far. The first row has position 1.
@@ -137,75 +139,75 @@ pub struct Head {
     pub snapshot: Option<Snapshot>,
 }
 
-/// The state after a row, stored in pieces.
+/// The state after a row, stored in chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Id of its pieces.
+    /// Id of its chunks.
     pub id: u64,
     /// Place of the last row that it contains.
     pub place: Place,
-    /// Number of pieces.
-    pub pieces: u32,
-    /// A few dozen bytes for the members.
+    /// Number of chunks.
+    pub chunks: u32,
+    /// An encoded [`Summary`](crate::Summary), a few dozen bytes long.
     pub summary: Bytes,
 }
 
-/// The record of a running member.
+/// The record that a member overwrites with each exchange, to show that it is running.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Presence {
-    /// Id of the member. Each run has a new one.
+pub struct Heartbeat {
+    /// Id of the member. A member gets a new id each time it starts.
     pub member: u64,
-    /// [`Exchange::note`].
-    pub note: Bytes,
+    /// [`Exchange::status`].
+    pub status: Bytes,
 }
 
 /// Arguments of [`Database::exchange`], which does the following in one transaction:
 ///
-/// 1. It locks the presence of `member`, or creates it, and stores `turn` and `note`. If the stored turn isn't lower than
-///    `turn`, or if there is no head, the call fails without any effect.
-/// 2. It appends a row if all of this is true: `append` is set; the presence existed, with exactly `turn - 1`;
-///    [`Append::server`] is this server; and the head isn't lost.
-/// 3. It reads the head, the rows and the presences.
+/// 1. It locks or creates the heartbeat of `member`, and stores `sequence` and `status` in it. If the stored sequence
+///    number isn't lower than `sequence`, or if there is no head, the call fails without any effect.
+/// 2. It appends a row if all of this is true: `append` is set; the heartbeat existed, with exactly `sequence - 1`;
+///    [`Append::server`] is this server; and the head isn't marked as lost.
+/// 3. It reads the head, the rows and the heartbeats.
 ///
-/// So a late exchange can't append once a later one was confirmed, and none appends to a database that has forgotten the
-/// previous one.
+/// The sequence number is a fencing token. A delayed exchange can't append once a later one was confirmed, and no
+/// exchange appends to a database that has lost the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exchange {
     /// Id of the calling member.
     pub member: u64,
-    /// Number of this exchange, from 1.
-    pub turn: u64,
-    /// Less than a hundred bytes for the other members.
-    pub note: Bytes,
+    /// Sequence number of this exchange, from 1.
+    pub sequence: u64,
+    /// The member's status, for the other members to read. It has less than a hundred bytes.
+    pub status: Bytes,
     /// The row to append.
     pub append: Option<Append>,
     /// Reads the rows after this position.
     pub after: u64,
-    /// Reads at most so many rows. May be 0.
+    /// Maximum number of rows to read. May be 0.
     pub max_rows: u32,
-    /// Reads no further row once those before it have so many bytes of data. Not 0.
+    /// Stops reading once the rows have this many bytes of data. Must not be 0.
     pub max_bytes: u32,
-    /// Reads the presences too.
+    /// Also reads the heartbeats of all members.
     pub lists_members: bool,
 }
 
 /// A row to append.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Append {
-    /// The [server](Reply::server) that may append it.
+    /// The row is appended only if the call reaches this [server](Response::server).
     pub server: u64,
     /// Content of the row.
     pub batch: Batch,
-    /// Sends a [hint](Database::hints) once the row is committed. The reply needn't wait for that.
-    pub wakes_others: bool,
+    /// Sends a [hint](Database::hints) once the row is committed. The response needn't wait for that.
+    pub notifies_peers: bool,
 }
 
 /// Result of [`Database::exchange`].
 ///
-/// Its parts may have been read at different moments, but all before the commit. For example, `rows` may lack those that
-/// were committed while the call waited for the head.
+/// Its parts may have been read at different moments, but all before the commit. For example, `rows` may lack those
+/// that were committed while the call waited for the head.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reply {
+pub struct Response {
     /// Identifies the server's process, for example by its start time. It changes with each restart and failover.
     pub server: u64,
     /// The head, including the appended row.
@@ -214,8 +216,8 @@ pub struct Reply {
     pub has_appended: bool,
     /// The first stored rows after [`Exchange::after`], in order, without the one that was appended.
     pub rows: Vec<Row>,
-    /// All presences if [`Exchange::lists_members`] was set, in any order. That of the caller may be missing or old.
-    pub present: Vec<Presence>,
+    /// All heartbeats if [`Exchange::lists_members`] was set, in any order. The caller's own may be missing or old.
+    pub heartbeats: Vec<Heartbeat>,
 }
 
 /// A failed call. Its message says what to do, and contains no password.
@@ -238,10 +240,10 @@ impl DatabaseError {
 /// Kind of a [`DatabaseError`]. A running member retries after all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ErrorKind {
-    /// There is no connection, or no answer in time.
+    /// There is no connection, or the call has timed out.
     #[error("the database is unreachable")]
     Unreachable,
-    /// Only a standby answers, or writes are disabled.
+    /// Only a standby is reachable, or writes are disabled.
     #[error("the database is read-only")]
     ReadOnly,
     /// The database lacks disk space.

@@ -26,14 +26,15 @@ pub struct Label {
     /// Id of the cluster.
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
-    /// Rises whenever a loss is accepted. Caches of earlier generations report no loss any more. Never 0.
+    /// Increases whenever an operator accepts a loss, so that caches of earlier generations don't report that loss
+    /// again. Never 0.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// True if the journal begins with a snapshot at position 0.
     #[prost(bool, tag = "3")]
     pub is_restored: bool,
-    /// Random id of the last [`reopen`](crate::Database::reopen), or 0. It tells whether one that has failed had its
-    /// effect, and keeps a late one from having it again.
+    /// Random id of the last [`reopen`](crate::Database::reopen), or 0. It shows whether a failed call took effect, and
+    /// keeps a delayed call from taking effect twice.
     #[prost(fixed64, tag = "4")]
     pub reopening: u64,
 }
@@ -67,25 +68,25 @@ pub struct Summary {
     pub needs_bump: bool,
 }
 
-/// A request or a reply from one member to another. [Mail](crate::Database::swap_mail) is a series of them, each
-/// after its length.
+/// A request or a response from one member to another. They are [sent](crate::Database::send_and_receive) in batches,
+/// each prefixed with its length.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Letter {
-    /// Id of the member that has written it.
+pub struct PeerMessage {
+    /// Id of the sending member.
     #[prost(fixed64, tag = "1")]
     pub sender: u64,
-    /// Number of the request on the member that has made it.
+    /// Number that the caller gave the request. A response repeats it.
     #[prost(uint64, tag = "2")]
     pub number: u64,
-    /// True for a reply.
+    /// True for a response.
     #[prost(bool, tag = "3")]
-    pub is_reply: bool,
-    /// The request or the reply.
+    pub is_response: bool,
+    /// The request or the response.
     #[prost(bytes = "bytes", tag = "4")]
     pub payload: Bytes,
 }
 
-/// Begins a term. It has no effect unless that is the next one.
+/// A claim to begin a term. It takes effect only if that term follows the current one.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Claim {
     #[prost(uint64, tag = "1")]
@@ -100,10 +101,10 @@ pub(crate) struct Claim {
 pub(crate) struct Content {
     #[prost(fixed64, tag = "1")]
     pub(crate) author: u64,
-    /// Turn of the exchange that has appended the row.
+    /// Sequence number of the exchange that has appended the row.
     #[prost(uint64, tag = "2")]
-    pub(crate) turn: u64,
-    /// Takes effect before the entries.
+    pub(crate) sequence: u64,
+    /// The claim takes effect before the entries, so they belong to the new term.
     #[prost(message, optional, tag = "3")]
     pub(crate) claim: Option<Claim>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
@@ -115,7 +116,7 @@ pub(crate) struct Content {
 
 impl Content {
     pub(crate) fn to_batch(&self) -> Batch {
-        let nonce = self.author.wrapping_add(self.turn);
+        let nonce = self.author.wrapping_add(self.sequence);
         let mut data = Vec::with_capacity(HEADER_BYTES + self.encoded_len() + CRC_BYTES);
         data.put_u8(VERSION);
         data.put_u64(nonce);
@@ -163,18 +164,18 @@ fn digest(nonce: u64, crc: u32) -> u64 {
     (nonce ^ (u64::from(crc) << 29)) % Place::MODULUS
 }
 
-/// The [note](crate::Presence::note) of a member.
+/// The [status](crate::Heartbeat::status) in a member's heartbeat.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(crate) struct Note {
-    /// Number of exchanges in which the member has kept up with the journal.
+pub(crate) struct MemberStatus {
+    /// Number of exchanges that found the member's position in the journal. Peers watch it increase.
     #[prost(uint64, tag = "1")]
     pub(crate) beats: u64,
-    /// The member counts as silent if `beats` stands still for so many milliseconds.
+    /// Peers consider the member inactive if `beats` doesn't change for this many milliseconds.
     #[prost(uint64, tag = "2")]
-    pub(crate) patience_ms: u64,
-    /// The last server on which the member has found all that it knows; missing until there is one.
+    pub(crate) timeout_ms: u64,
+    /// The last server on which the member has found all the rows that it has applied, if any.
     #[prost(fixed64, optional, tag = "3")]
-    pub(crate) vouches_for: Option<u64>,
+    pub(crate) verified_server: Option<u64>,
     /// True if the member is about to stop.
     #[prost(bool, tag = "4")]
     pub(crate) declines_leadership: bool,

@@ -1,8 +1,14 @@
 //! A replicated log that is kept in a database. See docs/design/journal.md.
 //!
-//! - [`Database`] is what a database has to offer.
-//! - [`Protocol`] is the state machine of one member. Its caller passes in the time, entries and the replies of the
-//!   database, and receives the exchanges to make and the entries to apply.
+//! The log is a table of *rows*, each with a batch of opaque entries. Members talk only to the database. Each repeats
+//! one call, the [*exchange*](Exchange), which stores its heartbeat, may append a row, and reads the new rows.
+//!
+//! - [`Database`] is the interface to the tables. The module `postgres` implements it.
+//! - [`Protocol`] is the state machine of one member. Its caller passes in the time, entries and the database's
+//!   responses, and gets back the exchanges to make and the entries to apply.
+//!
+//! This crate knows neither the store nor what entries mean. The task that drives a [`Protocol`] needs both, so it is
+//! in `stentor-node`, in `replication/journal/`, next to the one for Raft.
 //!
 //! ```
 //! use std::time::Duration;
@@ -15,15 +21,15 @@
 //! database.create(label.to_bytes()).await?;
 //!
 //! let election_timeout = Duration::from_secs(1);
-//! let heartbeat = Duration::from_millis(100);
-//! let options = Options { member: 1, election_timeout, heartbeat, is_bookkeeping: |_| false };
+//! let heartbeat_interval = Duration::from_millis(100);
+//! let options = Options { member: 1, election_timeout, heartbeat_interval, is_bookkeeping: |_| false };
 //! let mut protocol = Protocol::new(options, label, Cursor::default());
 //! protocol.propose("hello".into());
 //! let now = Duration::ZERO;
 //! let mut applied = Vec::new();
 //! while !protocol.is_idle() {
-//!     let reply = database.exchange(protocol.begin(now, "".into())).await?;
-//!     applied.extend(protocol.finish(now, reply)?.rows.into_iter().flat_map(|row| row.entries));
+//!     let response = database.exchange(protocol.begin(now, "".into())).await?;
+//!     applied.extend(protocol.finish(now, response)?.rows.into_iter().flat_map(|row| row.entries));
 //! }
 //! assert_eq!(applied, ["hello"]);
 //! # Ok(())
@@ -38,8 +44,8 @@ mod prefix;
 mod protocol;
 
 pub use database::{
-    Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Place, Presence, Reply, Row, Snapshot,
+    Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Place, Response, Row, Snapshot,
 };
-pub use format::{Label, Letter, Summary};
+pub use format::{Label, PeerMessage, Summary};
 pub use prefix::{Fault, verify};
-pub use protocol::{Committed, Cursor, News, Options, Other, Protocol};
+pub use protocol::{Committed, Cursor, Options, Peer, Protocol, Ready};

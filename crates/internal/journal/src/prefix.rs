@@ -1,7 +1,7 @@
-//! Checks that what a member knows is a prefix of the journal.
+//! Checks that the rows which a member has applied are a prefix of the journal.
 
 use crate::format::digest_of;
-use crate::{Label, Place, Reply, Row};
+use crate::{Label, Place, Response, Row};
 
 /// Reason why a member can't continue with a journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,7 +19,8 @@ pub enum Fault {
         /// Position of the journal's last row.
         end: u64,
     },
-    /// The journal lacks only rows of the members' bookkeeping. The member must read it again from the beginning.
+    /// The journal lacks rows, but only [bookkeeping](crate::Options::is_bookkeeping). The member must rebuild its
+    /// cache.
     #[error("the journal lacks rows that this member has applied, but none that clients could observe")]
     Diverged,
     /// The journal is marked as lost.
@@ -42,18 +43,18 @@ pub enum Fault {
     },
 }
 
-/// Compares a member at `place` in the journal `label` with a reply to an exchange that has read the rows after that place.
-/// Returns whether the reply shows that the journal has this place. It can't if the next row is missing or damaged.
+/// Checks that the journal `label` still contains `place`, given the response to an exchange that read the rows after
+/// that place. Returns false if the response can't tell, because the next row is missing or damaged.
 ///
 /// # Errors
-/// Returns a [`Fault`] if the reply shows the opposite, or if the journal is marked as lost.
-pub fn verify(label: Label, place: Place, reply: &Reply) -> Result<bool, Fault> {
-    let head = &reply.head;
+/// Returns a [`Fault`] if the journal lacks the place, was replaced, or is marked as lost.
+pub fn verify(label: Label, place: Place, response: &Response) -> Result<bool, Fault> {
+    let head = &response.head;
     let found = Label::from_bytes(&head.label)?;
     if found.cluster_id != label.cluster_id || found.generation > label.generation {
         return Err(Fault::Replaced(found));
     }
-    let has_place = match reply.rows.first() {
+    let has_place = match response.rows.first() {
         // A backup from before an accepted loss was restored.
         _ if found.generation < label.generation => Some(false),
         _ if head.end.position <= place.position => Some(head.end == place),

@@ -8,7 +8,9 @@ use futures::future::WeakShared;
 use http::{Extensions, HeaderMap, HeaderName};
 use parking_lot::Mutex;
 use stentor_mvcc::check;
-use stentor_node::{Accounts, FAILOVER_TIME, Integrity, LeaderWatch, Local, Node, ProposeError, Reads, TokenError};
+use stentor_node::{
+    Accounts, FAILOVER_TIME, Integrity, LeaderWatch, LocalState, Node, ProposeError, Reads, TokenError,
+};
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Access, Learner, MethodKind, methods};
 use stentor_state::Caller;
@@ -34,31 +36,32 @@ const NO_LEADER: (Code, &str) = (Code::Unavailable, "etcdserver: no leader");
 /// Memory in bytes for a compare or an operation of a transaction, with its part of the response apart from the pairs.
 const OPERATION_BYTES: usize = 1 << 10;
 
-/// Size in bytes above which a request is decoded only for a known user. Smaller ones are validated first, so that their
-/// errors come in etcd's order.
+/// Size in bytes above which a request is decoded only for a known user. Smaller ones are validated first, so that
+/// their errors come in etcd's order.
 const ANONYMOUS_BYTES: usize = 4 << 10;
 
 /// How long a stream continues without a leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum LeaderTimeout {
     /// The client doesn't require a leader.
     Unlimited,
     /// A few election timeouts, as in etcd.
     Election,
-    /// [`FAILOVER_TIME`], in silence. The other members probably lack the database too.
+    /// [`FAILOVER_TIME`], during which the stream sends nothing. The other members probably can't reach the database
+    /// either, so reconnecting wouldn't help.
     Failover,
 }
 
-impl Patience {
-    pub(crate) fn of(local: &Local, path: &str, headers: &HeaderMap) -> Patience {
+impl LeaderTimeout {
+    pub(crate) fn of(local: &LocalState, path: &str, headers: &HeaderMap) -> LeaderTimeout {
         // Our own client resumes its watches, so it loses nothing by trying another member early.
         let agent = || headers.get(http::header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
         if !asks_for_leader(headers) {
-            Patience::Unlimited
+            LeaderTimeout::Unlimited
         } else if local.is_on_journal() && path == "/etcdserverpb.Watch/Watch" && !agent().contains("stentor-client/") {
-            Patience::Failover
+            LeaderTimeout::Failover
         } else {
-            Patience::Election
+            LeaderTimeout::Election
         }
     }
 }
@@ -70,6 +73,7 @@ pub fn interceptor(node: &Node, learner_serves: bool, max_txn_ops: usize, metric
         reads: node.reads.clone(),
         accounts: node.accounts.clone(),
         local: node.local.clone(),
+        integrity: node.integrity.clone(),
         leader: node.leadership.watch(),
         learner_serves,
         interruptions: Mutex::default(),
@@ -124,12 +128,13 @@ fn client_version(headers: &HeaderMap) -> Result<Option<&str>, EtcdError> {
 
 /// Determines which methods the member can serve at the moment, and who may call them.
 struct Gate {
-    local: Arc<Local>,
+    local: Arc<LocalState>,
+    integrity: Arc<Integrity>,
     reads: Arc<Reads>,
     accounts: Arc<Accounts>,
     leader: LeaderWatch,
     learner_serves: bool,
-    /// The futures that open streams share, by their [`Patience`] and whether they survive a dispute. Each
+    /// The futures that open streams share, by their [`LeaderTimeout`] and whether they survive a dispute. Each
     /// takes two kilobytes, which is too much for every idle stream.
     interruptions: Mutex<[[Option<WeakShared<Interruption>>; 2]; 3]>,
 }
@@ -173,8 +178,8 @@ impl Gate {
     /// Returns [`Integrity::REFUSAL`], [`Integrity::DISPUTE`], `NoLeader` or `NotSupportedForLearner` if the member
     /// can't serve the method.
     fn check(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Result<(), Status> {
-        self.local.integrity.check().map_err(ProposeError::from)?;
-        if self.local.integrity.is_disputed() && !is_served_in_dispute(path) {
+        self.integrity.check().map_err(ProposeError::from)?;
+        if self.integrity.is_disputed() && !is_served_in_dispute(path) {
             let (code, message) = Integrity::DISPUTE;
             return Err(Status::new(code, message));
         }
@@ -188,28 +193,28 @@ impl Gate {
     }
 
     /// Ends a stream when its client should reconnect to another member: when the leader is lost, for clients that
-    /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member, and when
-    /// its data is damaged or disputed.
+    /// require one, and otherwise when this member has halted. Also ends it when the others refuse this member, and
+    /// when its data is damaged or disputed.
     fn lost(&self, CallInfo { path, headers, .. }: CallInfo<'_>) -> Interruption {
-        let patience = Patience::of(&self.local, path, headers);
+        let leader_timeout = LeaderTimeout::of(&self.local, path, headers);
         let survives_dispute = is_served_in_dispute(path);
-        let known = &mut self.interruptions.lock()[patience as usize][usize::from(survives_dispute)];
+        let known = &mut self.interruptions.lock()[leader_timeout as usize][usize::from(survives_dispute)];
         let pending = known.as_ref().and_then(WeakShared::upgrade).filter(|shared| shared.peek().is_none());
-        let shared = pending.unwrap_or_else(|| self.interruption(patience, survives_dispute).shared());
+        let shared = pending.unwrap_or_else(|| self.interruption(leader_timeout, survives_dispute).shared());
         *known = shared.downgrade();
         shared.boxed()
     }
 
-    fn interruption(&self, patience: Patience, survives_dispute: bool) -> Interruption {
+    fn interruption(&self, leader_timeout: LeaderTimeout, survives_dispute: bool) -> Interruption {
         let leader = self.leader.clone();
         let refused = self.leader.clone().refused();
-        let damaged = self.local.integrity.damaged();
-        let disputed = self.local.integrity.disputed();
+        let damaged = self.integrity.damaged();
+        let disputed = self.integrity.disputed();
         let lost = async move {
-            match patience {
-                Patience::Unlimited => leader.halted().await,
-                Patience::Election => leader.lost().await,
-                Patience::Failover => leader.lost_for(FAILOVER_TIME).await,
+            match leader_timeout {
+                LeaderTimeout::Unlimited => leader.halted().await,
+                LeaderTimeout::Election => leader.lost().await,
+                LeaderTimeout::Failover => leader.lost_for(FAILOVER_TIME).await,
             }
         };
         // Otherwise one stream that has used up its budget would wake all others.
@@ -225,8 +230,8 @@ impl Gate {
     }
 }
 
-/// Returns whether the method at `path` is served while the data is disputed: what an operator needs to end the dispute,
-/// and what keeps leases from expiring meanwhile.
+/// Returns whether the method at `path` is served while the data is disputed: what an operator needs to end the
+/// dispute, and what keeps leases from expiring meanwhile.
 fn is_served_in_dispute(path: &str) -> bool {
     const SERVED: [&str; 5] = [
         "/etcdserverpb.Cluster/",

@@ -6,8 +6,9 @@ use axum::Router;
 use axum::routing::post;
 use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message;
-use stentor_mvcc::{Encoder, Error, check, txn};
-use stentor_node::{Compactor, Consistency, Growth, Local, Reads, RequestKind, SMALL_BYTES, Writes, store_status};
+use stentor_mvcc::internal::{Encoder, txn};
+use stentor_mvcc::{Error, check};
+use stentor_node::{Compactor, Consistency, Growth, LocalState, Reads, RequestKind, SMALL_BYTES, Writes, store_status};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
@@ -23,10 +24,10 @@ use tonic::{Code, Status};
 use super::response::{Responder, Slices, unless_too_long};
 use super::{range_stream, raw};
 
-/// KV service. It encodes its answers itself instead of using the generated stub, so that a large answer is in memory
-/// only once (docs/design/decisions/0005).
+/// KV service. It encodes its responses itself instead of using the generated stub, so that a large response is in
+/// memory only once (docs/design/decisions/0005).
 pub struct KvService {
-    local: Arc<Local>,
+    local: Arc<LocalState>,
     reads: Arc<Reads>,
     writes: Arc<Writes>,
     compactor: Arc<Compactor>,
@@ -34,7 +35,7 @@ pub struct KvService {
 
 impl KvService {
     /// Creates the service.
-    pub fn new(local: Arc<Local>, reads: Arc<Reads>, writes: Arc<Writes>, compactor: Arc<Compactor>) -> KvService {
+    pub fn new(local: Arc<LocalState>, reads: Arc<Reads>, writes: Arc<Writes>, compactor: Arc<Compactor>) -> KvService {
         KvService { local, reads, writes, compactor }
     }
 
@@ -64,14 +65,14 @@ impl KvService {
         let asked = Instant::now();
         let view = self.reads.read(Consistency::from_serializable(request.serializable)).await?;
         let begun = Instant::now();
-        let evaluate = move |local: &Local, view: &View| {
+        let evaluate = move |local: &LocalState, view: &View| {
             view.authorize(&caller, &Access::Range(&request))?;
-            view.encode_range(&request, &local.header_without_revision())
+            Encoder::range(view, &request, &local.header_without_revision())
         };
         let response = self.read(account, view, evaluate).await;
         let ended = Instant::now();
         self.local.metrics.requests.range_read(response.is_ok(), ended - begun);
-        self.local.metrics.requests.answered(RequestKind::Range, response.is_ok(), ended - asked);
+        self.local.metrics.requests.completed(RequestKind::Range, response.is_ok(), ended - asked);
         response
     }
 
@@ -90,8 +91,6 @@ impl KvService {
     }
 
     async fn put(&self, caller: Caller, account: MemoryAccount, request: PutRequest) -> Result<Slices, Status> {
-        self.writes.check_space(Growth::Put(&request)).await?;
-        check::put(&request)?;
         self.write(&caller, account, Op::Put(request)).await
     }
 
@@ -107,21 +106,21 @@ impl KvService {
 
     async fn txn(&self, caller: Caller, account: MemoryAccount, request: TxnRequest) -> Result<Slices, Status> {
         self.writes.check_space(Growth::Txn(&request)).await?;
-        self.reads.in_place(|| check::txn(&request, self.local.settings.max_txn_ops)).await?;
+        self.reads.inline(|| check::txn(&request, self.local.settings.max_txn_ops)).await?;
         self.reads.authorize(&caller, &Access::Txn(&request)).await?;
         if !txn::is_read_only(&request) {
             return self.write(&caller, account, Op::Txn(request)).await;
         }
         let begun = Instant::now();
         let consistency = Consistency::from_serializable(txn::is_serializable(&request));
-        let evaluate = move |local: &Local, view: &View| {
+        let evaluate = move |local: &LocalState, view: &View| {
             view.authorize(&caller, &Access::Txn(&request))?;
             let response = view.txn_deferred(&request)?;
             local.metrics.count_txn(response.known());
-            Ok(response.encode(&local.header_without_revision()))
+            Ok(Encoder::deferred(response, &local.header_without_revision()))
         };
         let response = async { self.read(account, self.reads.read(consistency).await?, evaluate).await }.await;
-        self.local.metrics.requests.answered(RequestKind::ReadonlyTxn, response.is_ok(), begun.elapsed());
+        self.local.metrics.requests.completed(RequestKind::ReadonlyTxn, response.is_ok(), begun.elapsed());
         response
     }
 
@@ -143,9 +142,9 @@ impl KvService {
         &self,
         account: MemoryAccount,
         view: View,
-        evaluate: impl Fn(&Local, &View) -> Result<Encoder, Error> + Send + Sync + 'static,
+        evaluate: impl Fn(&LocalState, &View) -> Result<Encoder, Error> + Send + Sync + 'static,
     ) -> Result<Slices, Status> {
-        let quick = self.reads.in_place(|| evaluate(&self.local, &view)).await;
+        let quick = self.reads.inline(|| evaluate(&self.local, &view)).await;
         // The view would delay compaction. One that is taken later can only be newer.
         drop(view);
         let encoder = match unless_too_long(quick)? {
@@ -161,8 +160,8 @@ impl KvService {
 
     /// Proposes a write, and responds.
     async fn write(&self, caller: &Caller, account: MemoryAccount, op: Op) -> Result<Slices, Status> {
-        let answer = self.writes.write(caller, op).await?;
-        let encoder = answer.encode(&self.local.header_without_revision()).map_err(store_status)?;
+        let applied = self.writes.write(caller, op).await?;
+        let encoder = applied.encode(&self.local.header_without_revision()).map_err(store_status)?;
         let after_write = |status: Status| match status.code() {
             // The client has stalled, or gRPC can't carry the response. This code would imply that nothing was written.
             Code::ResourceExhausted => EtcdError::Timeout.into(),

@@ -4,7 +4,7 @@
 //! Unlike all other services, these two don't use tonic's generated stubs: see decisions 5 and 16 in
 //! docs/design/decisions.
 //!
-//! The crate is apart from the server so that a build can optimise it without optimising the much larger rest. Its
+//! The crate is separate from the server so that a build can optimise it without optimising the much larger rest. Its
 //! interface therefore has no generic or `async` functions on the path of a put, a get or an event: they would be
 //! compiled in the caller's crate.
 

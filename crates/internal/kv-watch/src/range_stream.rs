@@ -1,8 +1,9 @@
 //! RangeStream method: returns a range in chunks, all of which are read at the same revision.
 
 use async_stream::try_stream;
-use stentor_mvcc::{Error, FirstPairs};
-use stentor_node::{Local, SMALL_BYTES, store_status};
+use stentor_mvcc::Error;
+use stentor_mvcc::internal::FirstPairs;
+use stentor_node::{LocalState, SMALL_BYTES, store_status};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -40,7 +41,7 @@ pub(super) fn check(request: &RangeRequest) -> Result<(), Status> {
 
 /// Returns the chunks of a range. The last one has the header, the total count and whether there are more keys.
 pub(super) async fn chunks(
-    local: &Local,
+    local: &LocalState,
     responder: Responder,
     mut rest: RangeRequest,
     view: View,
@@ -62,7 +63,7 @@ pub(super) async fn chunks(
             let request = rest.clone();
             let read = move || {
                 // A new view is used for each chunk, since a slow client must not delay compaction.
-                let FirstPairs { mut encoder, keys, continues_after } = store.view().first_pairs(&request, max_bytes)?;
+                let FirstPairs { mut encoder, keys, continues_after } = FirstPairs::read(&store.view(), &request, max_bytes)?;
                 let last = RangeResponse { header, kvs: Vec::new(), more: continues_after.is_some(), count };
                 let continues_after = continues_after.filter(|_| left > keys as i64);
                 encoder.nest(&if continues_after.is_none() { last } else { RangeResponse::default() }, RESPONSE_FIELD);

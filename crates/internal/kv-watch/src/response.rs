@@ -1,5 +1,5 @@
-//! Reads and sends responses of any size. None waits for memory: a response keeps what is free, and reads the rest again
-//! when its client is ready for it. See docs/design/memory.md.
+//! Reads and sends responses of any size. A response never waits for memory: it keeps as much as fits, and reads
+//! the rest again when its client is ready for it. See docs/design/memory.md.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -9,7 +9,8 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
-use stentor_mvcc::{Encoder, Error};
+use stentor_mvcc::Error;
+use stentor_mvcc::internal::Encoder;
 use stentor_node::{MEDIUM_BYTES, Reads, SMALL_BYTES, Share, store_status};
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::framing::{PREFIX_BYTES, Prefix};
@@ -60,7 +61,7 @@ impl Responder {
             estimate = encoder.estimate();
             if estimate <= SMALL_BYTES { encoder.measure(SMALL_BYTES as usize) } else { Ok(()) }
         };
-        unless_too_long(self.reads.in_place(try_small).await)?;
+        unless_too_long(self.reads.inline(try_small).await)?;
         let length = encoder.remaining();
         if encoder.is_measured() && (length <= TINY_BYTES as u64 || length <= SMALL_BYTES && !self.account.must_wait())
         {
@@ -214,7 +215,7 @@ impl Large {
 
 /// Keeps a response from holding an old state of the store, and drops it if its client has stalled.
 async fn watchdog(held: Weak<Mutex<Result<Held, &'static str>>>, store: Arc<Store>, progress: Arc<AtomicUsize>) {
-    // Counts checks instead of time, so that a pause of the server isn't blamed on its clients.
+    // Counts checks instead of time, so that a pause of the server doesn't count as a stall of its clients.
     let mut stalled = 0;
     let mut outdated = 0;
     loop {

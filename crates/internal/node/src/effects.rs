@@ -1,8 +1,8 @@
 //! Tells the parts of a member about applied entries that change more than keys.
 //!
 //! The applier derives an [`Effect`] from each such entry and passes it to all [`Subscriber`]s. It does so in the order
-//! of the log, after the store has published the entry's group, and before any proposer of that group is answered. A
-//! client that has its answer can therefore renew its new lease or use its new token at once.
+//! of the log, after the store has published the entry's group, and before any proposer of that group gets a response. A
+//! client that has its response can therefore renew its new lease or use its new token at once.
 
 use stentor_proto::storagepb::{AuthChange, Login, auth_change::Change, log_entry::Op};
 use stentor_state::Store;

@@ -1,89 +1,101 @@
-//! A member of a cluster: its replicated state and its background tasks.
+//! One member of a cluster: its replicated state and its background tasks.
 //!
-//! [`Node::start`] opens the store and the log, and starts the background tasks. A [`Node`] has one handle for each
-//! subject, such as [`Reads`], [`Writes`] and [`Leases`], and each service of the server keeps those that it needs.
+//! [`Node::start`] opens the store and the log, and returns a [`Node`] and its [`Tasks`]. A `Node` has one handle for
+//! each subject, such as [`Reads`], [`Writes`] and [`Leases`], and each service of the server keeps those that it needs.
 //! This crate knows neither those services nor the command line.
 //!
-//! The body of an `async fn` is compiled in each crate that awaits it. Methods outside the paths of puts and gets
-//! therefore return boxed futures.
+//! ```text
+//! write ─► writes (admission) ─► propose ─► replication ─► apply ─► store
+//! read  ─► reads ─► read_barrier ─────────► replication, then the store
+//! ```
 //!
 //! Clock, randomness, threads, connections and disks are parameters ([`Environment`], [`Storage`]), so a member can run
 //! in a simulation, on one thread and without RocksDB.
+//!
+//! The body of an `async fn` is compiled in each crate that awaits it. Methods outside the paths of puts and gets
+//! therefore return boxed futures.
 
-// Parameters of a member.
-mod blocking;
-mod dial;
-mod environment;
+// The modules are listed in layers. Each one imports only from its own layer and those before it, and never in a circle.
+
+// Parameters and basic types.
+mod effects; // Notifications about applied entries.
+mod environment; // Clock, randomness, threads and connections.
+mod error;
 pub mod failpoints;
 mod metrics;
 mod settings;
+mod wait;
+
+// What a member has before it talks to its log.
+mod admission; // Quota, backpressure, and fairness between clients.
+mod cluster; // Creating, joining and rejoining a cluster.
+mod local; // The state that all handles and tasks share.
+mod maintenance; // Hashes, snapshots and defragmentation.
 mod storage;
 
-// Limits for calls and for the store.
-mod admission;
-mod backpressure;
-mod pacer;
-mod quota;
-mod shares;
-mod threads;
+// The two ends of the log, whether that is Raft or a journal.
+mod apply; // Applies committed entries to the store.
+mod backend; // What Raft and the journal both offer.
+mod integrity; // Checksums, corruption checks and scrubbing.
+mod propose; // Queues an entry, and waits until it is applied.
+mod read_barrier; // Holds linearizable reads until the store is current.
 
-// Logins and tokens.
-mod auth;
+// The handles of a `Node`.
+mod auth; // Logins, tokens, users and roles.
+mod history; // Compaction, and the archive.
+mod leadership;
+mod leases;
+mod membership; // Membership changes, and monitoring of the other members.
+mod reads;
+mod status; // Errors as gRPC statuses.
+mod writes;
 
-// The path of a write, and communication with the other members.
-mod clock;
-mod cluster;
-mod effects;
-mod lessor;
-mod peers;
-mod proposals;
-mod replication;
-
-// The member and its background tasks.
-mod answers;
-mod checkpoints;
-mod corruption;
-mod integrity;
+// The whole member.
 mod node;
-mod peer_service;
-mod scrub;
-mod start;
-mod status;
-mod wait;
+mod open; // Opens the store and the log.
+mod replication; // The drivers of Raft and of the journal.
+mod start; // Wires everything together, and lists the tasks and locks.
 
 /// Members whose log is a journal in a database. See docs/design/journal.md.
 ///
 /// [`attach`](journal::attach) prepares a cache, and [`Node::start_on_journal`] starts a member on it.
 pub mod journal {
-    pub use crate::replication::journal::{Attached, JournalError, attach, create, restore};
+    pub use crate::error::JournalError;
+    pub use crate::replication::journal::{Attached, attach, create, restore};
 }
 
-pub use admission::{MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share};
-pub use auth::{Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError, TokenKind};
+pub use admission::{
+    Backpressure, Delivery, FADE, FairThreads, Growth, Lateness, MAX_BACKLOG_BYTES, MEDIUM_BYTES, ReadAdmission,
+    SMALL_BYTES, Share, TICK,
+};
+pub use auth::{Accounts, Attempt, KeyError, LoginClient, LoginThrottle, Outcome, TokenError};
 #[cfg(feature = "jwt")]
-pub use auth::{Jwt, JwtError, JwtSettings, Key};
-pub use backpressure::{Backpressure, Delivery, FADE, Lateness, MAX_BACKLOG_BYTES, TICK};
+pub use auth::{Jwt, JwtError};
 pub use cluster::{
     BEFORE_FIRST, JoinError, Joined, KeptLog, Rejoin, RejoinError, Remembered, RestoredError, begin_restored,
     create_or_join, ensure_cluster, ensure_new, ensure_no_majority, join, without_data,
 };
-pub use corruption::InitialCheckError;
-pub use dial::{DialFuture, Dialer, PeerIo, Target};
-pub use environment::{Environment, Stopping, Worker, Workers};
-pub use integrity::{Damage, Integrity};
+pub use environment::{DialFuture, Dialer, Environment, PeerIo, Stopping, Target, Worker, Workers};
+pub use error::{Damage, Halt, ProposeError};
+pub use history::{Compactor, History};
+pub use integrity::{InitialCheckError, Integrity};
+pub use leadership::{FAILOVER_TIME, LeaderWatch, Leadership};
+pub use leases::{Granted, Leases};
+pub use local::{LocalState, SourceStatus};
+pub use maintenance::{Maintenance, Snapshot};
+pub use membership::{MAX_ASK_BYTES, MemberProgress, Membership, QueryHandler};
 pub use metrics::{
     CorruptionMetrics, DiskMetrics, FollowerMetrics, Handles, LeaseMetrics, LoginMetrics, Metrics, MvccMetrics,
     NetworkMetrics, PeerLabel, PeersLabels, RequestKind, RequestMetrics, ServerMetrics,
 };
-pub use node::{
-    Accounts, Answerer, Compactor, Consistency, FAILOVER_TIME, Granted, History, LeaderWatch, Leadership, Leases,
-    Local, MAX_ASK_BYTES, Maintenance, MemberProgress, Membership, Node, Reads, Snapshot, SourceStatus, Writes,
-};
-pub use peer_service::peer_service;
-pub use proposals::{Halt, ProposeError};
-pub use quota::Growth;
-pub use settings::{AutoCompaction, CorruptionChecks, Memory, Quota, Settings};
-pub use start::{Running, StartError, diagnose};
+pub use node::Node;
+pub use open::{StartError, diagnose};
+pub use reads::{Consistency, Reads};
+pub use replication::raft::peer_service;
+pub use settings::{AutoCompaction, CorruptionChecks, Memory, Quota, Settings, TokenKind};
+#[cfg(feature = "jwt")]
+pub use settings::{JwtSettings, Key};
+pub use start::Tasks;
 pub use status::store_status;
 pub use storage::{Disks, Received, Storage};
-pub use threads::FairThreads;
+pub use writes::Writes;

@@ -1,45 +1,36 @@
 //! A running member, and the handles through which it is used.
 //!
-//! Each handle owns the state of one subject and runs its background tasks. Handles depend only on those before them in
-//! [`Node`].
-
-mod accounts;
-mod compactor;
-mod gauges;
-mod history;
-mod leadership;
-mod leases;
-mod local;
-mod maintenance;
-mod membership;
-mod reads;
-mod writes;
+//! Each handle owns the state of one subject and runs its background tasks.
 
 use std::sync::Arc;
 
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use stentor_mvcc::{Commit, Observer, Record};
 use stentor_proto::storagepb::Identity;
 use stentor_state::{Store, View};
 
-pub use self::accounts::Accounts;
-pub use self::compactor::Compactor;
-pub(crate) use self::gauges::PutBytes;
-pub use self::history::History;
-pub use self::leadership::{FAILOVER_TIME, LeaderWatch, Leadership};
-pub use self::leases::{Granted, Leases};
-pub use self::local::{Local, SourceStatus};
-pub use self::maintenance::{Maintenance, Snapshot};
-pub use self::membership::{Answerer, MAX_ASK_BYTES, MemberProgress, Membership};
-pub use self::reads::{Consistency, Reads};
-pub use self::writes::Writes;
-use crate::integrity::Integrity;
-use crate::peers::Peers;
-use crate::replication::Handle;
+use crate::auth::Accounts;
+use crate::backend::Handle;
+use crate::history::{Compactor, History};
+use crate::integrity::{Checker, InitialCheckError, Integrity};
+use crate::leadership::Leadership;
+use crate::leases::Leases;
+use crate::local::LocalState;
+use crate::maintenance::Maintenance;
+use crate::membership::Membership;
+use crate::metrics::Metrics;
+use crate::reads::Reads;
+use crate::writes::Writes;
 
-/// A running member. A service keeps only the handles that it needs.
+/// A running member of a cluster: its replicated state, with one handle for each subject. A service keeps only the
+/// handles that it needs.
+///
+/// A `Node` knows no clients. The server's `Member` adds the watch hub, the services and the connections, and its
+/// `Server` adds threads and sockets.
 pub struct Node {
     /// Store, settings, metrics and response headers.
-    pub local: Arc<Local>,
+    pub local: Arc<LocalState>,
     /// Reports damage to this member's data.
     pub integrity: Arc<Integrity>,
     /// Linearizable reads, and the limits for large ones.
@@ -60,9 +51,8 @@ pub struct Node {
     pub history: Arc<History>,
     /// Hashes, snapshots and defragmentation.
     pub maintenance: Arc<Maintenance>,
+    pub(crate) checker: Arc<Checker>,
     pub(crate) replication: Handle,
-    /// Used only by [`peer_service`](crate::peer_service()); `None` on a journal.
-    pub(crate) peers: Option<Arc<Peers>>,
     /// Observes the store for as long as the member lives.
     pub(crate) _put_bytes: Arc<PutBytes>,
 }
@@ -81,18 +71,55 @@ impl Node {
     /// Returns the peer URLs of the other members. Once the known ones were read, it asks those members for more, since
     /// this one may have missed how a member was added.
     pub fn peer_urls(&self) -> BoxStream<'static, String> {
-        let Some(peers) = self.peers.clone() else { return stream::empty().boxed() };
-        let known = stream::iter(peers.urls());
-        let asked = stream::once(async move {
-            // No member has this id, so all are asked.
-            peers.look_up(0).await;
-            stream::iter(peers.urls())
-        });
-        known.chain(asked.flatten()).boxed()
+        self.replication.backend.clone().peer_urls()
     }
 
     /// Returns the ids of this cluster and member.
     pub fn identity(&self) -> &Identity {
         &self.local.identity
+    }
+
+    /// Compares this member's data with that of the others, if the settings enable that. Call it before serving clients.
+    /// Members that don't respond, are behind or have compacted more are skipped. If a majority has other data, this
+    /// reports [`Damage`](crate::Damage).
+    ///
+    /// # Errors
+    /// Returns an [`InitialCheckError`] if the member must not serve clients.
+    pub fn check_against_others(&self) -> BoxFuture<'_, Result<(), InitialCheckError>> {
+        Box::pin(self.checker.initial_check())
+    }
+
+    /// Measures the gauges that are not updated with each change.
+    pub fn measure(&self) {
+        let metrics = &self.local.metrics;
+        metrics.mvcc.db_open_read_transactions.set(self.reads.admission().running() as i64);
+        let view = self.local.view();
+        metrics.corruption.set_alarms(view.all_alarms());
+        let members = view.members().iter().map(|member| (member.id, self.replication.backend.is_active(member.id)));
+        metrics.network.set_members(self.local.id(), members);
+        metrics.mvcc.keys.set(view.keys() as i64);
+        metrics.mvcc.current_revision.set(view.revision().get());
+        metrics.mvcc.compact_revision.set(view.compacted().map_or(-1, |revision| revision.get()));
+        // Alerts divide this by the quota.
+        let used = view.used_bytes();
+        metrics.mvcc.db_total_size_in_bytes.set(used as i64);
+        metrics.mvcc.db_total_size_in_use_in_bytes.set(used as i64);
+        metrics.server.quota_bytes_left.set(i64::try_from(self.local.settings.quota.left(used)).unwrap_or(i64::MAX));
+        metrics.server.is_learner.set(self.local.is_learner().into());
+        metrics.server.disk_unwritable.set(self.writes.blocker().is_some().into());
+        // If the size can't be read, the gauge keeps its value.
+        if let Ok(sizes) = self.local.store.sizes() {
+            metrics.disk.store_file_bytes.set(sizes.total as i64);
+        }
+    }
+}
+
+/// Counts the bytes written by puts.
+pub(crate) struct PutBytes(pub(crate) Metrics);
+
+impl Observer for PutBytes {
+    fn committed(&self, commit: &Commit) {
+        let put: u64 = commit.records.iter().filter(|record| !record.is_delete()).map(Record::logical_bytes).sum();
+        self.0.mvcc.total_put_size_in_bytes.inc_by(i64::try_from(put).unwrap_or(i64::MAX));
     }
 }

@@ -6,8 +6,6 @@ use std::time::Duration;
 use stentor_mvcc::history::Retention;
 use stentor_transport::Url;
 
-use crate::auth::TokenKind;
-
 /// Time limit of a write or linearizable read, in addition to two election timeouts, as in etcd.
 const REQUEST_TIME: Duration = Duration::from_secs(5);
 
@@ -45,7 +43,7 @@ pub struct Settings {
     pub snapshot_count: u64,
     /// Log entries kept for members that lag, although they need not be applied again here.
     pub snapshot_catchup_entries: u64,
-    /// Never deletes log entries.
+    /// True if log entries are never deleted.
     pub keeps_log: bool,
     /// The store and the log are in memory and are lost with the process. The log is then kept small, whatever
     /// `snapshot_count` is.
@@ -106,36 +104,36 @@ impl Settings {
         self.max_request_bytes.saturating_mul(2).saturating_add(8 << 20)
     }
 
-    /// Returns the maximum time of a write or linearizable read. A silent connection between members is kept for as
-    /// long, since the writes that were forwarded on it are lost with it.
+    /// Returns the maximum time of a write or linearizable read. A silent connection between members is kept this
+    /// long too, since closing it loses the writes that were forwarded on it.
     pub fn time_limit(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout
     }
 
-    /// Returns the time that another member gets for one exchange of messages. That is the election timeout, which says
-    /// how slow the network may be, but at least the second after which TCP repeats a lost attempt to connect.
-    pub fn answer_time(&self) -> Duration {
+    /// Returns the time that another member gets for one exchange of messages. That is the election timeout, which
+    /// reflects the network's latency, but at least 1 s, after which TCP retransmits a lost SYN.
+    pub fn response_timeout(&self) -> Duration {
         self.election_timeout.max(Duration::from_secs(1))
     }
 
     /// Returns the maximum time to connect to a member, with one exchange each for TCP and TLS. It is never below etcd's.
     pub(crate) fn connect_time(&self) -> Duration {
-        2 * self.answer_time()
+        2 * self.response_timeout()
     }
 
-    /// Returns the maximum time to connect to a member and get an answer.
-    pub(crate) fn first_answer_time(&self) -> Duration {
-        self.connect_time() + self.answer_time()
+    /// Returns the maximum time to connect to a member and get a response.
+    pub(crate) fn first_response_timeout(&self) -> Duration {
+        self.connect_time() + self.response_timeout()
     }
 
     /// Returns the maximum time for a leader to hand over before it stops. With much more, an election would be as fast.
     pub fn hand_over_time(&self) -> Duration {
-        self.answer_time() / 2
+        self.response_timeout() / 2
     }
 
     /// Returns the time after which a member reads its damaged files again, if the others can't replace them. The
     /// storage of several members may have failed for a moment.
-    pub fn repair_patience(&self) -> Duration {
+    pub fn repair_timeout(&self) -> Duration {
         10 * self.election_timeout
     }
 }
@@ -191,6 +189,42 @@ pub struct CorruptionChecks {
     pub newest: Option<Duration>,
     /// Interval at which members are compared, unless they have been compared since the last compaction.
     pub compacted: Option<Duration>,
+}
+
+/// Kind of the tokens that users get when they log in.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TokenKind {
+    /// Random tokens. Each expires when a member has not seen it for this time.
+    Simple(Duration),
+    /// Signed tokens.
+    #[cfg(feature = "jwt")]
+    Jwt(JwtSettings),
+}
+
+/// Keys and settings for signed tokens.
+#[cfg(feature = "jwt")]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JwtSettings {
+    /// Name of the algorithm, such as `RS256`.
+    pub sign_method: String,
+    /// The public key as PEM. Tokens are verified with it.
+    pub public_key: Option<Key>,
+    /// The private key as PEM, or the shared secret for HMAC. Without it, tokens are only verified.
+    pub private_key: Option<Key>,
+    /// Lifetime of a token.
+    pub ttl: Duration,
+}
+
+/// Content of a key file. Hidden in debug output.
+#[cfg(feature = "jwt")]
+#[derive(Clone, PartialEq, Eq)]
+pub struct Key(pub Vec<u8>);
+
+#[cfg(feature = "jwt")]
+impl std::fmt::Debug for Key {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Key")
+    }
 }
 
 #[cfg(test)]

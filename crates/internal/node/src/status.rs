@@ -10,8 +10,8 @@ use stentor_raft::log::LogError;
 use tonic::Status;
 use tracing::error;
 
+use crate::error::{Halt, ProposeError};
 use crate::integrity::Integrity;
-use crate::proposals::{Halt, ProposeError};
 
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Status {
@@ -59,7 +59,7 @@ fn of_log(error: &ReplicaError) -> Status {
         ReplicaError::Log(LogError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {
             Status::resource_exhausted(error.to_string())
         }
-        ReplicaError::Log(LogError::Corrupt { .. }) | ReplicaError::Apart { .. } => {
+        ReplicaError::Log(LogError::Corrupt { .. }) | ReplicaError::StoreOutsideLog { .. } => {
             Status::data_loss(error.to_string())
         }
         // A retry would fail in the same way, so the operator has to act.

@@ -17,7 +17,7 @@ pub enum ReplicaError {
     Read(ReadError),
     /// The store's position is not covered by the log.
     #[error("the store has applied entry {}, but the log contains only entries {} to {}", .applied.index, .first, .last)]
-    Apart {
+    StoreOutsideLog {
         /// Position of the store.
         applied: LogPosition,
         /// Index of the first entry in the log.
@@ -27,7 +27,7 @@ pub enum ReplicaError {
     },
     /// The persisted term or commit index is impossible. The library would panic.
     #[error("the log contradicts itself: it has term {term} and commit index {commit}, but its last entry is {last}")]
-    Impossible {
+    InvalidHardState {
         /// Newest persisted term.
         term: u64,
         /// Persisted commit index.
@@ -57,13 +57,13 @@ impl From<LogError> for ReplicaError {
     }
 }
 
-/// Reasons for refusing a proposal. It will certainly not be committed.
+/// Reason for refusing a proposal. A refused proposal is never committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// There is no leader, or it is handing over or being removed, or this member's log is stalled.
+    /// There is no leader, or it is transferring leadership or being removed, or this member's log is stalled.
     #[error("there is no leader")]
     NoLeader,
     /// Too many uncommitted entries are waiting (backpressure).
     #[error("too many entries are waiting to be committed")]
-    TooMuch,
+    Overloaded,
 }

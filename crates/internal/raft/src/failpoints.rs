@@ -7,7 +7,7 @@ stentor_proto::failpoints! {
     pub AFTER_SAVE = "raftAfterSave";
     /// A leader is about to send messages.
     pub BEFORE_LEADER_SEND = "raftBeforeLeaderSend";
-    /// A follower or candidate is about to send messages. Everything they confirm is in its log.
+    /// A follower or candidate is about to send messages. Its log has everything that they acknowledge.
     pub BEFORE_FOLLOWER_SEND = "raftBeforeFollowerSend";
     /// The outputs of a `Ready` were processed, and the Raft library is about to be notified.
     pub BEFORE_ADVANCE = "raftBeforeAdvance";

@@ -5,6 +5,9 @@
 //! driver passes in ticks, proposals and messages, then calls [`Replica::advance`], which writes the log and returns
 //! what has to be sent and applied. The crate doesn't know what entries mean.
 //!
+//! The driver and the links between members need the store and gRPC, so they are in `stentor-node`, in
+//! `replication/raft/`.
+//!
 //! See docs/design/decisions/0009 for the choice of the library.
 
 mod error;

@@ -52,7 +52,7 @@ impl Message {
         self.0.entries.iter().map(|entry| entry.data.len()).sum()
     }
 
-    /// Returns true if the leader hands over to the receiver, which starts an election at once.
+    /// Returns true if the leader transfers leadership to the receiver, which starts an election at once.
     pub fn is_timeout_now(&self) -> bool {
         self.0.msg_type == MessageType::MsgTimeoutNow
     }

@@ -9,8 +9,8 @@ use crate::membership::Change;
 /// Content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// An empty entry, with which a leader starts its term.
-    Nothing,
+    /// A no-op entry, with which a leader starts its term.
+    NoOp,
     /// Proposed data.
     Entry(Bytes),
     /// A membership change with the proposed data. [`Replica::apply_change`](crate::Replica::apply_change) must follow.
@@ -21,7 +21,7 @@ impl Payload {
     /// Size of the proposed data in bytes.
     pub fn len(&self) -> usize {
         match self {
-            Payload::Nothing => 0,
+            Payload::NoOp => 0,
             Payload::Entry(data) | Payload::Change(_, data) => data.len(),
         }
     }
@@ -38,7 +38,7 @@ impl Payload {
     pub fn of(entry: Entry) -> Result<Payload, ReplicaError> {
         let index = entry.position.index;
         match entry.kind {
-            EntryKind::Normal if entry.data.is_empty() => Ok(Payload::Nothing),
+            EntryKind::Normal if entry.data.is_empty() => Ok(Payload::NoOp),
             EntryKind::Normal => Ok(Payload::Entry(entry.data)),
             EntryKind::Change => {
                 let (change, data) =

@@ -21,12 +21,12 @@ pub(crate) struct Storage {
 
 impl raft::Storage for Storage {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let kept = self.log.hard_state();
+        let stored = self.log.hard_state();
         let state = eraftpb::HardState {
-            term: kept.term.max(self.log.last().term),
-            vote: kept.vote,
+            term: stored.term.max(self.log.last().term),
+            vote: stored.vote,
             // Applied entries were committed, although their commit index may not be persisted.
-            commit: kept.commit.max(self.applied.index),
+            commit: stored.commit.max(self.applied.index),
             ..Default::default()
         };
         Ok(RaftState::new(state, self.membership.to_raft()))

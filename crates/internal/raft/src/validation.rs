@@ -170,7 +170,7 @@ pub(crate) fn validate(message: &Message, state: &Receiver) -> Result<(), Invali
         }
         MessageType::MsgReadIndexResp => {
             validate_leader(message, state)?;
-            // A leader answers reads with an entry of its own term.
+            // The read index from a leader is an entry of its own term.
             validate_conflict(message.index, message.term, message, state)
         }
         MessageType::MsgTimeoutNow => validate_leader(message, state),

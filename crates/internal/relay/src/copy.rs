@@ -17,15 +17,15 @@ use tracing::{info, warn};
 use crate::list::{AttemptError, ENTRY_BYTES, List, Listed, Start, batches, revision_of};
 use crate::pair::event_to_wire;
 use crate::relay::Relay;
-use crate::verify::{self, RUSH_TIME};
+use crate::verify::{self, FULL_SPEED_TIME};
 use crate::{compaction, prefix};
 
 /// Delay before a retry. The client has its own retries, so a failure that gets here needs time or an operator.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum time for which changes wait for a comparison while the relay serves nobody. It is far below the five minutes
+/// Maximum time for which changes wait for a comparison before the relay is ready. It is far below the five minutes
 /// of history that Kubernetes keeps.
-const HOLD_TIME: Duration = Duration::from_secs(30);
+const MAX_DELAY: Duration = Duration::from_secs(30);
 
 /// Reason why a relay can't continue its copy.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +66,7 @@ impl CopyError {
     }
 }
 
-/// What can have happened to the source before a watch.
+/// What preceded a watch of the source, which determines how much must be verified.
 #[derive(PartialEq)]
 enum Since {
     /// It was just listed, so no comparison of all keys is needed.
@@ -140,7 +140,7 @@ async fn copy_all_changes(relay: &Relay, mut listed: Listed) -> Result<Infallibl
             Some(watch) => Ok(watch),
             None => watch(relay, relay.revision()).await,
         };
-        let is_new = listed.at.take().is_some_and(|at| at.elapsed() < RUSH_TIME);
+        let is_new = listed.at.take().is_some_and(|at| at.elapsed() < FULL_SPEED_TIME);
         let since = if is_new { Since::List } else { Since::Gap };
         let Err(ended) = match watched {
             Ok(mut watch) => tokio::select! {
@@ -170,8 +170,8 @@ pub(crate) async fn watch(relay: &Relay, after: Revision) -> Result<Watch, Error
 
 /// Checks that the source was not restored from a backup, before its changes are copied.
 ///
-/// The comparison of a large copy continues in the background. Clients can't wait for it, and the source would compact the
-/// changes that are held back.
+/// The comparison of a large copy continues in the background. Waiting for it would delay clients, and the source would
+/// compact the changes that are still to be copied.
 async fn check_history(relay: &Relay, since: Since) -> Result<(), AttemptError> {
     verify::recent_changes(relay).await.map_err(|error| error.of_attempt(relay, relay.revision()))?;
     if since == Since::List {
@@ -185,8 +185,8 @@ async fn check_history(relay: &Relay, since: Since) -> Result<(), AttemptError> 
             // The source can't tell any more what it had at this revision.
             return Err(CopyError::Compacted.into());
         }
-        let is_verified = timeout(RUSH_TIME, relay.verification.verified()).await.is_ok();
-        if is_verified || relay.status().borrow().is_ready || begun.elapsed() >= HOLD_TIME {
+        let is_verified = timeout(FULL_SPEED_TIME, relay.verification.verified()).await.is_ok();
+        if is_verified || relay.status().borrow().is_ready || begun.elapsed() >= MAX_DELAY {
             return Ok(());
         }
     }
@@ -245,7 +245,8 @@ async fn copy_changes(relay: &Relay, watch: &mut Watch, since: Since) -> Result<
     }
 }
 
-/// Reports a watch that has ended without an error. Only a cancelled one does this, and nothing cancels that of the copy.
+/// Reports a watch that has ended without an error. That is a bug: only a cancelled watch does so, and nothing cancels
+/// this one.
 pub(crate) fn ended_without_error() -> CopyError {
     bug!("the watch of the source has ended without an error");
     Halt::Internal("the watch of the source has ended").into()
@@ -288,7 +289,7 @@ impl Changes {
     }
 }
 
-/// Applies changes to the local store. Repeats them if the result is unknown, which has no further effect.
+/// Applies changes to the local store. Retries if the outcome is unknown, since applying them twice is harmless.
 pub(crate) async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyError> {
     loop {
         let error = match relay.node().writes.apply_relayed(changes.clone()).await {
@@ -304,7 +305,7 @@ pub(crate) async fn apply(relay: &Relay, changes: Relayed) -> Result<(), CopyErr
     }
 }
 
-/// Returns after a pause if a retry can help against an error of the source.
+/// Handles an error of the source: pauses if it may be retried, and fails otherwise.
 pub(crate) async fn retry_after(relay: &Relay, error: Error) -> Result<(), CopyError> {
     match error.kind() {
         ErrorKind::Compacted => {

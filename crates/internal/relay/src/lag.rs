@@ -6,7 +6,8 @@ use std::time::Duration;
 use stentor_proto::Revision;
 use tokio::time::Instant;
 
-/// Time without an answer from the source after which the copy no longer counts as current. The relay asks every second.
+/// Time without a response from the source after which the copy no longer counts as current. The relay asks every
+/// second.
 const SILENCE: Duration = Duration::from_secs(3);
 
 /// Distance between the copy and the source.
@@ -25,8 +26,8 @@ pub(crate) struct LagTracker {
     /// The last revision of each group, and the time of its first one.
     missing: VecDeque<(Revision, Instant)>,
     disconnected_at: Option<Instant>,
-    /// Time of the last question for the newest revision that the source has answered.
-    answered_at: Option<Instant>,
+    /// Start of the last successful request for the source's newest revision.
+    responded_at: Option<Instant>,
     /// The revision of a copy that is behind, and when it was first seen there.
     stalled: Option<(Revision, Instant)>,
 }
@@ -45,26 +46,26 @@ impl LagTracker {
     pub(crate) fn set_connected(&mut self, is_connected: bool, now: Instant) {
         self.disconnected_at = (!is_connected).then(|| self.disconnected_at.unwrap_or(now));
         if is_connected {
-            self.answered_at.get_or_insert(now);
+            self.responded_at.get_or_insert(now);
         }
     }
 
-    pub(crate) fn source_answered(&mut self, asked_at: Instant) {
-        self.answered_at = self.answered_at.max(Some(asked_at));
+    pub(crate) fn source_responded(&mut self, asked_at: Instant) {
+        self.responded_at = self.responded_at.max(Some(asked_at));
     }
 
-    /// Returns for how long the source has not answered.
+    /// Returns for how long the source has not responded.
     pub(crate) fn silence(&self, now: Instant) -> Duration {
-        self.answered_at.map_or(Duration::ZERO, |at| now - at)
+        self.responded_at.map_or(Duration::ZERO, |at| now - at)
     }
 
-    /// Returns for how long the source has been silent or could not be watched, or for how long the copy has stayed at the
-    /// revision `copied` although it is behind. Call it regularly.
+    /// Returns for how long the source has been silent or could not be watched, or for how long the copy has stayed at
+    /// the revision `copied` although it is behind. Call it regularly.
     pub(crate) fn outage(&mut self, copied: Revision, now: Instant) -> Duration {
         let is_behind = self.lag(copied, now).revisions > 0;
         let unchanged = self.stalled.filter(|(revision, _)| *revision == copied);
         self.stalled = is_behind.then(|| unchanged.unwrap_or((copied, now)));
-        let since = [self.disconnected_at, self.answered_at, self.stalled.map(|(_, since)| since)];
+        let since = [self.disconnected_at, self.responded_at, self.stalled.map(|(_, since)| since)];
         since.into_iter().flatten().min().map_or(Duration::ZERO, |since| now - since)
     }
 
@@ -74,7 +75,7 @@ impl LagTracker {
             self.missing.pop_front();
         }
         // A stalled connection looks healthy until its pings time out.
-        let silent_since = self.answered_at.filter(|at| now - *at >= SILENCE);
+        let silent_since = self.responded_at.filter(|at| now - *at >= SILENCE);
         let missing_since = self.missing.front().map(|(_, at)| *at);
         let since = [missing_since, self.disconnected_at, silent_since].into_iter().flatten().min();
         Lag {
@@ -122,17 +123,17 @@ mod tests {
     }
 
     #[test]
-    fn the_lag_of_a_silent_source_counts_from_its_last_answer() {
+    fn the_lag_of_a_silent_source_counts_from_its_last_response() {
         let mut tracker = LagTracker::default();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        tracker.source_answered(start);
+        tracker.source_responded(start);
         assert_eq!(tracker.lag(Revision::FIRST, at(2)), Lag::default());
         assert_eq!(tracker.lag(Revision::FIRST, at(9)).time, Duration::from_secs(9));
         tracker.set_connected(false, at(12));
         assert_eq!(tracker.lag(Revision::FIRST, at(39)).time, Duration::from_secs(39));
         tracker.set_connected(true, at(40));
-        tracker.source_answered(at(40));
+        tracker.source_responded(at(40));
         assert_eq!(tracker.lag(Revision::FIRST, at(41)), Lag::default());
     }
 }

@@ -1,8 +1,8 @@
 //! Copies an etcd or Stentor cluster, the *source*: a local member keeps a copy of its keys with the same revisions,
 //! serves reads and watches from it, and forwards everything else.
 //!
-//! The copy is disposable: if it can't be continued, the relay makes a new one. A relay has no authority of its own, and
-//! never changes how its source runs.
+//! The copy is disposable: if it can't be continued, the relay makes a new one. A relay has no authority of its own,
+//! and never changes how its source runs.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -14,7 +14,7 @@
 //! | `verify` | compares the copy with the source, to notice a restore from a backup |
 //! | `prefix` | advances the revision of a copy that has only some keys |
 //! | `compaction` | applies the compactions of the source |
-//! | `requests` | decides for each call whether it is answered locally or forwarded |
+//! | `requests` | decides for each call whether it is served locally or forwarded |
 //! | `service` | the gRPC service for operators |
 //! | `lag` | measures how far the copy is behind |
 //! | `pair` | converts key-value pairs and ranges |

@@ -3,7 +3,7 @@
 //! A store takes changes only in the order of their revisions, so nothing can be applied before the list has ended. For
 //! a large source, this and the applying take longer than the source keeps its history. So a list of several pages has
 //! a watch, whose changes are applied after it. If the source compacts the revision of the list, the other pages are
-//! read at a later one, without the pairs that the watch brings. The copy is then complete from that revision on.
+//! read at a later one, skipping the pairs that the watch delivers. The copy is then complete from that revision on.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use futures::FutureExt as _;
 use futures::stream::FusedStream as _;
 use prost::Message as _;
 use stentor_client::{Error, ErrorKind, Watch, WatchItem};
-use stentor_mvcc::ProgressLog;
+use stentor_mvcc::internal::ProgressLog;
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::storagepb::Relayed;
@@ -28,7 +28,7 @@ use crate::spool::Spool;
 /// Approximate size of a log entry in bytes.
 pub(crate) const ENTRY_BYTES: usize = 1 << 20;
 
-/// Size of the changes that are taken from the watch after each page or log entry, at most.
+/// Maximum size in bytes of the changes that are taken from the watch after each page or log entry.
 const COLLECTED_BYTES: usize = 16 << 20;
 
 /// Number of older revisions that a new relay copies too, if the source still has them. Clients that resume their
@@ -70,10 +70,10 @@ pub(crate) struct List<'a> {
     revision: Revision,
     /// Revision of the last page.
     complete: Revision,
-    /// Revision up to which the spool has had all changes.
+    /// Revision up to which all changes were pushed to the spool.
     seen: Revision,
     spool: Spool,
-    /// Number of events that the spool has had.
+    /// Number of events that were pushed to the spool.
     events: u64,
     watch: Option<Watch>,
     is_interrupted: bool,
@@ -152,8 +152,8 @@ impl<'a> List<'a> {
         Ok(())
     }
 
-    /// Moves the changes that have arrived into the spool. Waits up to `patience` for the first one.
-    async fn collect(&mut self, mut patience: Option<Duration>) -> Result<(), AttemptError> {
+    /// Moves the changes that have arrived into the spool. Waits up to `wait` for the first one.
+    async fn collect(&mut self, mut wait: Option<Duration>) -> Result<(), AttemptError> {
         let Some(watch) = &mut self.watch else { return Ok(()) };
         let prefix = self.relay.source().prefix();
         let mut changes = Changes::default();
@@ -162,8 +162,8 @@ impl<'a> List<'a> {
             self.progress_requested = Instant::now();
         }
         while changes.bytes < COLLECTED_BYTES {
-            let item = match patience.take() {
-                Some(patience) => timeout(patience, watch.next()).await.ok(),
+            let item = match wait.take() {
+                Some(wait) => timeout(wait, watch.next()).await.ok(),
                 None => watch.next().now_or_never(),
             };
             let Some(item) = item else { break };

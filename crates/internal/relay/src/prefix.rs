@@ -19,12 +19,12 @@ use crate::source::Source;
 /// Time between progress requests while no call waits for a revision.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which a progress request is repeated. etcd ignores it while a watcher of the stream is behind, and a member
-/// that is behind answers with an older revision.
+/// Time after which a progress request is repeated. etcd ignores it while a watcher of the stream is behind, and a
+/// member that is behind responds with an older revision.
 pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum time for a member of the source to report its version.
-const VERSION_TIME: Duration = Duration::from_secs(5);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the keys that the copy watches. These are all keys if the source's progress notifications are unreliable.
 /// Waits while the source is unavailable.
@@ -50,7 +50,7 @@ async fn version(source: &Source) -> Option<String> {
     loop {
         let connection = source.client().pooled_channel(Purpose::Call).await;
         let mut maintenance = MaintenanceClient::new(connection.channel.clone());
-        match timeout(VERSION_TIME, maintenance.status(StatusRequest {})).await {
+        match timeout(VERSION_TIMEOUT, maintenance.status(StatusRequest {})).await {
             Ok(Ok(status)) => return Some(status.into_inner().version),
             Ok(Err(status)) => match EtcdError::from_text(status.message()) {
                 Some(EtcdError::UserEmpty | EtcdError::PermissionDenied) => return None,
@@ -62,7 +62,7 @@ async fn version(source: &Source) -> Option<String> {
     }
 }
 
-/// Returns whether progress requests work. Older versions may answer ahead of events, or stop answering on a stream.
+/// Returns whether progress requests work. Older versions may respond ahead of events, or stop responding on a stream.
 fn has_reliable_progress(version: &str) -> bool {
     let mut numbers = version.split(['.', '-', '+']).map(|number| number.parse::<u32>().unwrap_or(0));
     let version = [(); 3].map(|()| numbers.next().unwrap_or(0));

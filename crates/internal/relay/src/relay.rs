@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::relaypb::status_response::State;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::Caller;
-use stentor_watch::Hub;
+use stentor_watch::engine::Hub;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -35,12 +35,10 @@ pub struct Relay {
     /// The watchers of the local member.
     pub(crate) hub: OnceLock<Weak<Hub>>,
     status: watch::Sender<Status>,
-    progress: Arc<Progress>,
+    copied: Arc<Copied>,
     /// Highest revision that a call has waited for.
     awaited: Progress,
     lag: Mutex<LagTracker>,
-    /// Observes the store for as long as the relay lives.
-    _copied: Arc<CopiedBytes>,
     pub(crate) metrics: RelayMetrics,
 }
 
@@ -60,19 +58,16 @@ pub struct Status {
 impl Relay {
     /// Creates a relay from a local member. [`Relay::run`] copies the source's changes.
     pub fn new(node: Arc<Node>, source: Source, metrics: RelayMetrics) -> Arc<Relay> {
-        let progress = Arc::new(Progress::default());
-        let before = node.store().mvcc().observe(&progress).revision();
+        let copied = Arc::new(Copied { revision: Progress::default(), metrics: metrics.clone() });
+        let before = node.store().mvcc().observe(&copied).revision();
         // A commit since then has reported a higher revision.
-        progress.raise(before);
+        copied.revision.raise(before);
         metrics.source_revision.set(before.get());
         let status = watch::Sender::new(Status { source_revision: before, ..Status::default() });
         let mut lag = LagTracker::default();
         lag.set_connected(false, Instant::now());
-        let copied = Arc::new(CopiedBytes(metrics.clone()));
-        node.store().mvcc().observe(&copied);
         let relay = Arc::new(Relay {
             lag: Mutex::new(lag),
-            _copied: copied,
             node,
             source,
             term: AtomicU64::new(0),
@@ -80,7 +75,7 @@ impl Relay {
             void_below: OnceLock::new(),
             hub: OnceLock::new(),
             status,
-            progress,
+            copied,
             awaited: Progress::default(),
             metrics,
         });
@@ -124,7 +119,7 @@ impl Relay {
         self.void_below.get().copied()
     }
 
-    /// Stops answering from the copy, and cancels the watchers below a revision as compacted.
+    /// Stops serving from the copy, and cancels the watchers below a revision as compacted.
     pub(crate) fn give_up_copy(&self, void_below: Revision) {
         self.void_below.get_or_init(|| void_below);
         if let Some(hub) = self.hub.get().and_then(Weak::upgrade) {
@@ -144,7 +139,7 @@ impl Relay {
 
     /// Returns the newest revision of the local store.
     pub fn revision(&self) -> Revision {
-        self.progress.get()
+        self.copied.revision.get()
     }
 
     /// Returns how far the local store is behind the source.
@@ -162,7 +157,7 @@ impl Relay {
     pub async fn reached(&self, revision: Revision) {
         self.saw(revision);
         self.awaited.raise(revision);
-        self.progress.wait_for(|newest| *newest >= revision).await;
+        self.copied.revision.wait_for(|newest| *newest >= revision).await;
     }
 
     /// Waits until a call needs a revision that the local store has not reached, and returns it. Cancel safe.
@@ -213,7 +208,7 @@ impl Relay {
     pub(crate) fn report_connection(&self) {
         let is_connected = self.status.borrow().is_connected;
         self.metrics.connected.set((is_connected && !self.is_source_silent()).into());
-        // Reported under the lock, or an older verdict could replace a newer one.
+        // Reported under the lock, or an older state could replace a newer one.
         let mut lag = self.lag.lock();
         self.node.local.set_source_lost(lag.outage(self.revision(), Instant::now()) >= FAILOVER_TIME);
     }
@@ -222,9 +217,9 @@ impl Relay {
         self.term.fetch_max(term, Ordering::Relaxed);
     }
 
-    /// Records that the source has told its newest revision as of `asked_at`.
-    pub(crate) fn source_answered(&self, asked_at: Instant) {
-        self.lag.lock().source_answered(asked_at);
+    /// Records that the source has reported its newest revision as of `asked_at`.
+    pub(crate) fn source_responded(&self, asked_at: Instant) {
+        self.lag.lock().source_responded(asked_at);
         self.report_connection();
     }
 
@@ -242,15 +237,15 @@ impl SourceStatus for Relay {
         Some(self.term.load(Ordering::Relaxed)).filter(|term| *term > 0)
     }
 
-    /// An open watch doesn't show health, since a relay in between keeps it open for a while without its own source. The
-    /// lag does, at any level.
+    /// An open watch doesn't prove health: in a chain of relays, the one above keeps it open for a while after losing
+    /// its own source. The lag grows at every level of the chain.
     fn is_healthy(&self) -> bool {
         let is_connected = self.status.borrow().is_connected;
         is_connected && self.lag().time < MAX_LAG
     }
 }
 
-/// A revision that only grows. As an observer, it is that of the local store.
+/// A revision that only grows.
 #[derive(Default)]
 struct Progress(watch::Sender<Revision>);
 
@@ -276,17 +271,15 @@ fn raise(newest: &mut Revision, revision: Revision) -> bool {
     is_newer
 }
 
-impl Observer for Progress {
-    fn committed(&self, commit: &Commit) {
-        self.raise(commit.revision);
-    }
+/// Observes the local store.
+struct Copied {
+    revision: Progress,
+    metrics: RelayMetrics,
 }
 
-/// Counts the copied bytes.
-struct CopiedBytes(RelayMetrics);
-
-impl Observer for CopiedBytes {
+impl Observer for Copied {
     fn committed(&self, commit: &Commit) {
-        self.0.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
+        self.revision.raise(commit.revision);
+        self.metrics.copied_bytes.inc_by(commit.records.iter().map(|record| record.logical_bytes()).sum());
     }
 }

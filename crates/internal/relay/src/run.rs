@@ -15,7 +15,7 @@ use crate::verify;
 /// Time between two measurements.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time in which cancelled watchers are told so, before the member stops.
+/// Time for sending the cancellations to watchers before the member stops.
 const CANCEL_TIME: Duration = Duration::from_millis(500);
 
 impl Relay {
@@ -52,7 +52,7 @@ async fn poll_source(relay: &Relay) -> Infallible {
         if let Ok(Ok(newest)) = timeout(MAX_LAG, relay.source().newest()).await
             && newest.cluster_id() == relay.node().identity().cluster_id
         {
-            relay.source_answered(asked_at);
+            relay.source_responded(asked_at);
             relay.saw(newest.revision());
         }
     }

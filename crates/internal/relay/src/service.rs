@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use stentor_proto::relaypb::{StatusRequest, StatusResponse, relay_server};
-use stentor_watch::Hub;
+use stentor_watch::engine::Hub;
 use tonic::{Request, Response, Status};
 
 use crate::relay::Relay;

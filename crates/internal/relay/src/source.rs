@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use stentor_client::raw::{PooledChannel, Purpose};
 use stentor_client::request::ReadPoint;
 use stentor_client::{Client, ErrorKind, KeyRange, Result};
-use stentor_proto::{RangeEnd, Revision};
+use stentor_proto::{KeyInterval, RangeEnd, Revision};
 
 use crate::Relay;
 
@@ -18,11 +18,6 @@ pub struct Source {
     prefix: Bytes,
     pub(crate) directory: Option<PathBuf>,
 }
-
-/// A gRPC connection to a healthy endpoint of the source, without credentials: its `channel` is a service for HTTP
-/// requests. Report the outcome of each call with `succeeded` and `failed`, so that later calls avoid endpoints that
-/// have failed.
-pub(crate) type SourceConnection = PooledChannel;
 
 impl Source {
     /// Creates a source from a client with the relay's own credentials.
@@ -37,7 +32,7 @@ impl Source {
     }
 
     /// Sets a directory for a temporary file, which holds a large source while the first copy is created. Without one,
-    /// that takes as much memory.
+    /// the whole source is kept in memory.
     #[must_use]
     pub fn with_directory(self, directory: Option<PathBuf>) -> Source {
         Source { directory, ..self }
@@ -59,8 +54,8 @@ impl Source {
     }
 
     /// Returns whether all keys of a range are copied.
-    pub(crate) fn is_copied(&self, range: &stentor_proto::KeyInterval) -> bool {
-        let ends_inside = || match (range.end(), stentor_proto::KeyInterval::prefix(self.prefix.clone()).end()) {
+    pub(crate) fn is_copied(&self, range: &KeyInterval) -> bool {
+        let ends_inside = || match (range.end(), KeyInterval::prefix(self.prefix.clone()).end()) {
             (RangeEnd::Single, _) | (_, RangeEnd::Unbounded) => true,
             (RangeEnd::Before(end), RangeEnd::Before(limit)) => end <= limit,
             _ => false,
@@ -101,12 +96,12 @@ impl Source {
 
 impl Relay {
     /// Returns a connection for the calls of clients, which bring their own credentials. Each purpose has its own, so
-    /// that a large answer doesn't delay events. Waits while no endpoint is healthy, so callers need a deadline. Cancel
-    /// safe.
-    pub(crate) async fn connection(&self, purpose: Purpose) -> SourceConnection {
+    /// that a large response doesn't delay events. Report the outcome of each call to it, so that later calls avoid
+    /// failed endpoints. Waits while no endpoint is healthy, so callers need a deadline. Cancel safe.
+    pub(crate) async fn connection(&self, purpose: Purpose) -> PooledChannel {
         let connection = self.source().client.pooled_channel(purpose).await;
-        // Another cluster has replaced the source. Until the relay has started again with that id, its clients can't know,
-        // so that cluster must neither get their writes nor judge their permissions.
+        // Another cluster has replaced the source. Until the relay has started again with that id, its clients can't
+        // know, so that cluster must neither get their writes nor check their permissions.
         if ![0, self.node().identity().cluster_id].contains(&connection.cluster_id()) {
             return std::future::pending().await;
         }

@@ -34,7 +34,7 @@ pub(crate) struct Spool {
     /// Memory of the events that were pushed since the last run, in bytes.
     pushed_bytes: usize,
     /// Events in memory, by their revision and a serial number.
-    held: BTreeMap<(i64, u64), Event>,
+    in_memory: BTreeMap<(i64, u64), Event>,
     next_number: u64,
     /// Chunks that haven't been read, by their first revision and their offset in the file.
     chunks: BTreeMap<(i64, u64), Chunk>,
@@ -55,20 +55,20 @@ impl Spool {
             file_bytes: 0,
             run_bytes: RUN_BYTES,
             pushed_bytes: 0,
-            held: BTreeMap::new(),
+            in_memory: BTreeMap::new(),
             next_number: 0,
             chunks: BTreeMap::new(),
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.held.is_empty() && self.chunks.is_empty()
+        self.in_memory.is_empty() && self.chunks.is_empty()
     }
 
     /// Adds events. They must be newer than every event taken so far.
     pub(crate) async fn push(&mut self, events: Vec<Event>) -> io::Result<()> {
         self.pushed_bytes += events.iter().map(|event| size_of::<Event>() + event.encoded_len()).sum::<usize>();
-        self.hold(events);
+        self.insert(events);
         match &self.directory {
             Some(directory) if self.pushed_bytes >= self.run_bytes => self.write_run(directory.clone()).await,
             _ => Ok(()),
@@ -80,12 +80,12 @@ impl Spool {
         let mut events = Vec::new();
         let mut taken = 0;
         loop {
-            let oldest = self.held.first_key_value().map(|(&(revision, _), _)| revision);
+            let oldest = self.in_memory.first_key_value().map(|(&(revision, _), _)| revision);
             let due = self.chunks.first_entry().filter(|chunk| oldest.is_none_or(|oldest| chunk.key().0 <= oldest));
             if let Some(((_, offset), chunk)) = due.map(|chunk| chunk.remove_entry()) {
                 self.read_chunk(offset, chunk).await?;
             } else if (taken < bytes || oldest == events.last().map(revision_of))
-                && let Some((_, event)) = self.held.pop_first()
+                && let Some((_, event)) = self.in_memory.pop_first()
             {
                 taken += event.encoded_len();
                 events.push(event);
@@ -95,9 +95,9 @@ impl Spool {
         }
     }
 
-    fn hold(&mut self, events: Vec<Event>) {
+    fn insert(&mut self, events: Vec<Event>) {
         for event in events {
-            self.held.insert((revision_of(&event), self.next_number), event);
+            self.in_memory.insert((revision_of(&event), self.next_number), event);
             self.next_number += 1;
         }
     }
@@ -105,7 +105,7 @@ impl Spool {
     async fn write_run(&mut self, directory: PathBuf) -> io::Result<()> {
         let file = self.file.clone();
         let mut end = self.file_bytes;
-        let events = std::mem::take(&mut self.held);
+        let events = std::mem::take(&mut self.in_memory);
         let chunk_bytes = self.run_bytes / CHUNKS_PER_RUN;
         let write = move || {
             let file = file.map_or_else(|| tempfile::tempfile_in(directory).map(Arc::new), Ok)?;
@@ -138,7 +138,7 @@ impl Spool {
             Relayed::decode(Bytes::from(data)).map_err(io::Error::other)
         };
         let chunk = self.workers.blocking(read).await.map_err(io::Error::other)??;
-        self.hold(chunk.events);
+        self.insert(chunk.events);
         Ok(())
     }
 }
@@ -178,7 +178,7 @@ mod tests {
             spool.push(later.next().unwrap_or_default().concat()).await.unwrap();
             let events = spool.take(500).await.unwrap();
             assert!(taken.last().map(revision_of) < events.first().map(revision_of), "a revision was split");
-            assert!(spool.held.len() < 2_000, "{} events are in memory", spool.held.len());
+            assert!(spool.in_memory.len() < 2_000, "{} events are in memory", spool.in_memory.len());
             taken.extend(events);
         }
         assert!(taken == revisions.concat());

@@ -2,7 +2,7 @@
 //!
 //! A source that was restored from a backup can reuse revisions for different changes, and neither its cluster id nor
 //! its term shows that reliably. An unbroken watch does: the store of a running member never goes back. So a relay
-//! compares its whole copy whenever its watch starts or resumes. Until it has done so, the source answers linearizable
+//! compares its whole copy whenever its watch starts or resumes. Until it has done so, the source serves linearizable
 //! reads.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use stentor_client::ErrorKind;
-use stentor_mvcc::ProgressLog;
+use stentor_mvcc::internal::ProgressLog;
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{KeyInterval, Revision};
@@ -35,9 +35,9 @@ const RECENT_CHANGES: usize = 64;
 const CONCURRENT_READS: usize = 16;
 
 /// Time for which a comparison runs without pauses. Changes of the source wait for as long.
-pub(crate) const RUSH_TIME: Duration = Duration::from_secs(3);
+pub(crate) const FULL_SPEED_TIME: Duration = Duration::from_secs(3);
 
-/// Average time between comparisons that nothing has asked for.
+/// Average time between routine comparisons.
 const INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Delay before a retry.
@@ -155,7 +155,7 @@ pub(crate) fn run(relay: &Relay) -> BoxFuture<'_, CopyError> {
             tokio::select! {
                 biased;
                 _ = verification.wait_for(is_outdated) => continue,
-                compared = compare_patiently(relay, is_routine) => if let Err(error) = compared {
+                compared = compare_all(relay, is_routine) => if let Err(error) = compared {
                     return error;
                 },
             }
@@ -165,9 +165,9 @@ pub(crate) fn run(relay: &Relay) -> BoxFuture<'_, CopyError> {
     })
 }
 
-/// Compares all keys, with retries. The pauses grow with the time that the source takes to answer, so that many relays
+/// Compares all keys, with retries. The pauses grow with the time that the source takes to respond, so that many relays
 /// leave it room for its other clients.
-async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
+async fn compare_all(relay: &Relay, is_routine: bool) -> Result<(), CopyError> {
     let start = Instant::now();
     let revision = relay.revision();
     let mut next = Some(relay.source().first_key());
@@ -191,7 +191,7 @@ async fn compare_patiently(relay: &Relay, is_routine: bool) -> Result<(), CopyEr
             }
             Err(AttemptError::Copy(error)) => return Err(error),
         }
-        if next.is_some() && (is_routine || start.elapsed() >= RUSH_TIME) {
+        if next.is_some() && (is_routine || start.elapsed() >= FULL_SPEED_TIME) {
             sleep(begun.elapsed() * if is_routine { 9 } else { 1 }).await;
         }
     }

@@ -16,7 +16,7 @@ use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::Relayed;
 use stentor_relay::{CopyError, Relay, RelayMetrics, Source};
 use stentor_server::config::Config;
-use stentor_server::instance::Instance;
+use stentor_server::member::Member;
 use stentor_testkit::TestServer;
 use tokio::task::JoinHandle;
 
@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 struct Copy {
     relay: Arc<Relay>,
     copying: JoinHandle<CopyError>,
-    server: Instance,
+    server: Member,
 }
 
 impl Copy {
@@ -35,12 +35,19 @@ impl Copy {
         Copy::of(Source::new(source.client()), disks).await
     }
 
+    /// Starts a copy, and waits until it has caught up for the first time.
+    async fn ready(source: &TestServer, disks: &Disks) -> Copy {
+        let copy = Copy::start(source, disks).await;
+        copy.relay.ready().await;
+        copy
+    }
+
     async fn of(source: Source, disks: &Disks) -> Copy {
         let mut config = Config::from_flags(&[]).unwrap();
         config.node.cluster_id = Some(source.newest().await.unwrap().cluster_id());
         let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
-        let server = Instance::new(disks.storage().unwrap(), &config, environment).unwrap();
-        let relay = Relay::new(server.member.node.clone(), source, RelayMetrics::default());
+        let server = Member::new(disks.storage().unwrap(), &config, environment).unwrap();
+        let relay = Relay::new(server.node.clone(), source, RelayMetrics::default());
         let copying = tokio::spawn(relay.clone().run());
         Copy { relay, copying, server }
     }
@@ -181,8 +188,7 @@ async fn lost_history_needs_a_new_copy() {
     }
     let saved = source.save().unwrap();
     let disks = Disks::new();
-    let copy = Copy::start(&source, &disks).await;
-    copy.relay.ready().await;
+    let copy = Copy::ready(&source, &disks).await;
     assert!(copy.relay.status().borrow().is_connected || copy.relay.revision() == source.revision());
     copy.end(&disks).await;
     source.put("k", "4").await.unwrap();
@@ -212,8 +218,7 @@ async fn a_restored_source_with_later_revisions_needs_a_new_copy() {
         let source = TestServer::start().await.unwrap();
         source.put("k", "1").await.unwrap();
         let disks = Disks::new();
-        let mut copy = Copy::start(&source, &disks).await;
-        copy.relay.ready().await;
+        let mut copy = Copy::ready(&source, &disks).await;
         // A change that the source has lost, and its next change after the restore.
         let lost = source.revision().next();
         let (create_revision, mod_revision) = (lost.get(), lost.get());
@@ -242,8 +247,7 @@ async fn a_restored_source_that_differs_only_in_an_old_value_needs_a_new_copy() 
     }
     let original = source_with("1").await;
     let disks = Disks::new();
-    let copy = Copy::start(&original, &disks).await;
-    copy.relay.ready().await;
+    let copy = Copy::ready(&original, &disks).await;
     copy.catch_up(&original).await;
     copy.end(&disks).await;
     let restored = source_with("2").await;
@@ -260,8 +264,7 @@ async fn a_copy_has_older_history_and_survives_an_unreachable_source() {
         source.put("k", value.to_string()).await.unwrap();
     }
     let disks = Disks::new();
-    let copy = Copy::start(&source, &disks).await;
-    copy.relay.ready().await;
+    let copy = Copy::ready(&source, &disks).await;
     assert_eq!((copy.relay.floor(), copy.relay.revision()), (Revision::FIRST, source.revision()));
     assert_eq!(copy.pairs(Revision::new(5).unwrap())[0].value, "3");
 
@@ -288,8 +291,7 @@ async fn a_large_list_is_copied_in_several_entries() {
     }
     source.compact().await.unwrap();
     let disks = Disks::new();
-    let copy = Copy::start(&source, &disks).await;
-    copy.relay.ready().await;
+    let copy = Copy::ready(&source, &disks).await;
     assert_eq!((copy.relay.floor(), copy.relay.revision()), (source.revision(), source.revision()));
     assert_eq!(compare(&copy, &client, 0).await, 1);
     // The first entry of the log is the new leader's. The list of 3 MB takes several more, of about 1 MiB each.
@@ -330,8 +332,7 @@ async fn a_copy_that_ends_with_a_deletion_notices_a_restored_source() {
     for is_compacted in [false, true] {
         let source = TestServer::start().await.unwrap();
         let disks = Disks::new();
-        let copy = Copy::start(&source, &disks).await;
-        copy.relay.ready().await;
+        let copy = Copy::ready(&source, &disks).await;
         // Two changes that the source has lost.
         let lost = [(EventType::Put, 2), (EventType::Delete, 3)].map(|(kind, mod_revision)| {
             let pair =

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use stentor_mvcc::Error;
 use stentor_mvcc::engine::Engine;
-use stentor_mvcc::{Error, txn};
+use stentor_mvcc::internal::txn;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, PutRequest};
 use stentor_proto::storagepb::log_entry::Op;
 
-use crate::Answer;
+use crate::ApplyResponse;
 use crate::tables::{Group, load_rows};
 
 /// Prefix of the keys of alarm records.
@@ -139,23 +140,24 @@ pub(crate) fn load(engine: &dyn Engine) -> Result<Alarms, Error> {
     Ok(alarms)
 }
 
-/// Passes the NOSPACE alarms of members that have left a journal to one that runs. Only that would disarm them by itself.
-pub(crate) fn pass_on(group: &mut Group<'_>) {
+/// Reassigns the NOSPACE alarms of members that have left a journal to a running member, because a member disarms only
+/// its own alarms automatically.
+pub(crate) fn reassign(group: &mut Group<'_>) {
     let members = group.extension.members.clone();
-    let Some(heir) = members.voters().next() else { return };
+    let Some(successor) = members.voters().next() else { return };
     let is_left = |alarm: &Alarm| alarm.kind == AlarmKind::NoSpace && members.get(alarm.member_id).is_none();
     for left in group.extension.alarms.iter().filter(is_left).collect::<Vec<_>>() {
-        for (action, member_id) in [(AlarmAction::Deactivate, left.member_id), (AlarmAction::Activate, heir)] {
+        for (action, member_id) in [(AlarmAction::Deactivate, left.member_id), (AlarmAction::Activate, successor)] {
             change(group, &AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() });
         }
     }
 }
 
 /// Raises, clears or lists alarms. Returns the affected ones.
-pub(crate) fn change(group: &mut Group<'_>, request: &AlarmRequest) -> Answer {
+pub(crate) fn change(group: &mut Group<'_>, request: &AlarmRequest) -> ApplyResponse {
     let alarms = &mut group.extension.alarms;
     let alarm = AlarmKind::of(request.alarm).map(|kind| Alarm { member_id: request.member_id, kind });
-    Answer::Alarm(match (request.action(), alarm) {
+    ApplyResponse::Alarm(match (request.action(), alarm) {
         (AlarmAction::Get, _) => alarms.select(request),
         (AlarmAction::Activate, Some(alarm)) => {
             if alarms.0.insert(alarm) {

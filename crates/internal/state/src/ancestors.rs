@@ -8,7 +8,7 @@ use crate::View;
 
 pub(crate) const KEY: &[u8] = b"ancestors";
 
-/// Number of ancestors that are remembered: the restores that a running client may miss in a row.
+/// Number of ancestors that are remembered: this many restores in a row may happen while a client is disconnected.
 const MAX_ANCESTORS: usize = 16;
 
 impl View {

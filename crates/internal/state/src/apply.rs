@@ -2,20 +2,21 @@
 
 use stentor_mvcc::{Error, Responses};
 use stentor_proto::storagepb::log_entry::Op;
+use stentor_proto::{EtcdError, Revision};
 
 use crate::auth::Request;
 use crate::tables::Group;
-use crate::{Answer, Caller, Input, Outcome, alarm, auth, clock, journal, lease, lineage, member, relayed};
+use crate::{ApplyResponse, Caller, Input, Outcome, alarm, auth, clock, journal, lease, lineage, member, relayed};
 
 /// Evaluates one entry. Refusing an entry is a valid outcome: the entry then has no effect. After an error, the whole
 /// group must be discarded.
 ///
-/// Key-value pairs that only the answer needs are read later, or not at all if no caller awaits the answer.
+/// Key-value pairs that only the response needs are read later, or not at all if no caller awaits the response.
 pub(crate) fn evaluate(group: &mut Group<'_>, input: &dyn Input) -> Result<Outcome, Error> {
     let entry = input.entry();
     let Some(op) = &entry.op else {
         // Every member ignores this entry, for example because its proposer was no longer the leader.
-        return Ok(Ok(Answer::Nothing));
+        return Ok(Ok(ApplyResponse::NoOp));
     };
     // Permissions may have changed since the entry was proposed.
     let auth = &group.extension.auth;
@@ -34,18 +35,22 @@ pub(crate) fn evaluate(group: &mut Group<'_>, input: &dyn Input) -> Result<Outco
         group.set_user(&entry.user);
     }
     match run(group, op) {
-        Ok(answer) => Ok(Ok(answer)),
+        Ok(response) => Ok(Ok(response)),
         Err(Error::Refused(error)) => Ok(Err(error)),
         Err(error) => Err(error),
     }
 }
 
-fn run(group: &mut Group<'_>, op: &Op) -> Result<Answer, Error> {
+fn run(group: &mut Group<'_>, op: &Op) -> Result<ApplyResponse, Error> {
     match op {
-        Op::Put(put) => group.put(put).map(Answer::Put),
-        Op::DeleteRange(delete) => group.delete_range(delete).map(Answer::DeleteRange),
-        Op::Txn(txn) => group.txn(txn).map(Answer::Txn),
-        Op::Compact(compact) => group.compact(compact.revision).map(Answer::Compact),
+        Op::Put(put) => group.put(put).map(ApplyResponse::Put),
+        Op::DeleteRange(delete) => group.delete_range(delete).map(ApplyResponse::DeleteRange),
+        Op::Txn(txn) => group.txn(txn).map(ApplyResponse::Txn),
+        Op::Compact(compact) => {
+            // As in etcd, a negative revision counts as compacted.
+            let revision = Revision::new(compact.revision).ok_or(EtcdError::Compacted)?;
+            group.compact(revision).map(ApplyResponse::Compact)
+        }
         Op::LeaseGrant(grant) => lease::grant(group, grant),
         Op::LeaseRevoke(revoke) => lease::revoke(group, revoke.id),
         Op::LeaseCheckpoint(request) => Ok(lease::checkpoint(group, &request.checkpoints)),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use stentor_proto::storagepb::ClockJump;
 
-use crate::Answer;
+use crate::ApplyResponse;
 use crate::tables::Group;
 
 /// Key of the record. It is missing until the first jump.
@@ -18,7 +18,7 @@ pub(crate) const KEY: &[u8] = b"clock";
 const MAX_JUMPS: usize = 64;
 
 /// Records a jump, and lets the times of changes continue from there.
-pub(crate) fn jump(group: &mut Group<'_>, jump: ClockJump) -> Answer {
+pub(crate) fn jump(group: &mut Group<'_>, jump: ClockJump) -> ApplyResponse {
     let jump = ClockJump { revision: group.revision().get(), ..jump };
     group.latest_unix_ms = jump.to_unix_ms;
     let clock = Arc::make_mut(&mut group.extension.clock);
@@ -29,5 +29,5 @@ pub(crate) fn jump(group: &mut Group<'_>, jump: ClockJump) -> Answer {
     }
     let record = clock.encode_to_vec();
     group.put_record(KEY, record);
-    Answer::Nothing
+    ApplyResponse::NoOp
 }

@@ -6,7 +6,7 @@ use stentor_mvcc::engine::Engine;
 use stentor_proto::storagepb::JournalCursor;
 
 use crate::tables::{Group, load_record};
-use crate::{Answer, View};
+use crate::{ApplyResponse, View};
 
 /// Key of the record. Snapshots for members contain it, but backups don't.
 pub(crate) const KEY: &[u8] = b"journal";
@@ -27,8 +27,8 @@ impl View {
 }
 
 /// Records the end of a row.
-pub(crate) fn advance(group: &mut Group<'_>, cursor: JournalCursor) -> Answer {
+pub(crate) fn advance(group: &mut Group<'_>, cursor: JournalCursor) -> ApplyResponse {
     group.extension.journal = Some(cursor);
     group.put_record(KEY, prost::Message::encode_to_vec(&cursor));
-    Answer::Nothing
+    ApplyResponse::NoOp
 }

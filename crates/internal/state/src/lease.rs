@@ -8,7 +8,7 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{LeaseCheckpoint, LeaseGrantRequest};
 use stentor_proto::storagepb::LeaseRecord;
 
-use crate::Answer;
+use crate::ApplyResponse;
 use crate::tables::{Group, load_rows};
 
 /// Prefix of the keys of lease records.
@@ -92,14 +92,14 @@ fn remaining(seconds: i64) -> Option<i64> {
     Some(seconds).filter(|seconds| *seconds > 0)
 }
 
-pub(crate) fn grant(group: &mut Group<'_>, request: &LeaseGrantRequest) -> Result<Answer, Error> {
+pub(crate) fn grant(group: &mut Group<'_>, request: &LeaseGrantRequest) -> Result<ApplyResponse, Error> {
     let id = LeaseId::new(request.id).ok_or(EtcdError::LeaseNotFound)?;
     if group.extension.leases.by_id.contains_key(&id) {
         return Err(EtcdError::LeaseExist.into());
     }
     let lease = Lease { ttl_seconds: request.ttl, remaining_seconds: None };
     store(group, id, lease);
-    Ok(Answer::LeaseGrant(group.revision()))
+    Ok(ApplyResponse::LeaseGrant(group.revision()))
 }
 
 fn store(group: &mut Group<'_>, id: LeaseId, lease: Lease) {
@@ -109,18 +109,18 @@ fn store(group: &mut Group<'_>, id: LeaseId, lease: Lease) {
 }
 
 /// Revokes a lease and deletes its keys.
-pub(crate) fn revoke(group: &mut Group<'_>, id: i64) -> Result<Answer, Error> {
+pub(crate) fn revoke(group: &mut Group<'_>, id: i64) -> Result<ApplyResponse, Error> {
     let id = LeaseId::new(id).ok_or(EtcdError::LeaseNotFound)?;
     if !group.extension.leases.by_id.remove_mut(&id) {
         return Err(EtcdError::LeaseNotFound.into());
     }
     group.delete_record(key(id));
     let (revision, deleted) = group.delete_attached(id)?;
-    Ok(Answer::LeaseRevoke { revision, deleted })
+    Ok(ApplyResponse::LeaseRevoke { revision, deleted })
 }
 
 /// Stores the remaining time of leases. Skips leases that have ended meanwhile.
-pub(crate) fn checkpoint(group: &mut Group<'_>, checkpoints: &[LeaseCheckpoint]) -> Answer {
+pub(crate) fn checkpoint(group: &mut Group<'_>, checkpoints: &[LeaseCheckpoint]) -> ApplyResponse {
     for checkpoint in checkpoints {
         if let Some(id) = LeaseId::new(checkpoint.id)
             && let Some(&lease) = group.extension.leases.get(id)
@@ -128,5 +128,5 @@ pub(crate) fn checkpoint(group: &mut Group<'_>, checkpoints: &[LeaseCheckpoint])
             store(group, id, Lease { remaining_seconds: remaining(checkpoint.remaining_ttl), ..lease });
         }
     }
-    Answer::LeaseCheckpoint
+    ApplyResponse::LeaseCheckpoint
 }

@@ -39,7 +39,6 @@
 
 mod alarm;
 mod ancestors;
-mod answer;
 mod apply;
 pub mod auth;
 mod clock;
@@ -50,6 +49,7 @@ mod lease;
 mod lineage;
 mod member;
 mod relayed;
+mod response;
 pub mod snapshot;
 mod store;
 mod table_rows;
@@ -58,13 +58,13 @@ pub mod version;
 mod view;
 
 pub use alarm::{Alarm, AlarmKind, SMALL_OVERWRITE_BYTES, is_small_put};
-pub use answer::{Answer, Outcome};
 pub use auth::{Auth, Caller};
 pub use identity::{identity, set_identity};
 pub use journal::journal_cursor;
 pub use lease::{LEASE_BYTES, Lease, Leases};
 pub use lineage::{lineage, mark_restored};
 pub use member::{Members, members};
+pub use response::{ApplyResponse, Outcome};
 pub use store::{Input, Store};
 pub use tables::Tables;
 pub use view::View;

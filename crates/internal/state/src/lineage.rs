@@ -15,7 +15,7 @@ use stentor_proto::Revision;
 use stentor_proto::storagepb::{BeginLineage, ForkRecord, LineageRecord, MemberRecord};
 
 use crate::tables::{Group, load_record};
-use crate::{Answer, Store, Tables, View, member};
+use crate::{ApplyResponse, Store, Tables, View, member};
 
 /// Key of the lineage's record. Snapshots between members contain it, but backups don't.
 pub(crate) const KEY: &[u8] = b"lineage";
@@ -23,14 +23,14 @@ pub(crate) const KEY: &[u8] = b"lineage";
 /// Key of the record that exists until a fork is complete. No snapshot contains it.
 pub(crate) const FORK_KEY: &[u8] = b"fork";
 
-/// Number of revisions that a bump skips if the clock is of no use.
+/// Number of revisions that a bump skips if the clock is too far behind.
 const FALLBACK_BUMP: i64 = 1_000_000_000;
 
 /// Start of 2020 in milliseconds since 1970. A clock that shows an earlier time was never set.
 const ORIGIN_UNIX_MS: u64 = 1_577_836_800_000;
 
-/// Revisions that each millisecond since the origin stands for. They keep to 14 digits until 2051: Lua's JSON library
-/// rounds longer numbers, so APISIX would resume its watches at wrong revisions.
+/// Revisions that each millisecond since the origin stands for. Revisions stay within 14 digits until 2051: Lua's JSON
+/// library rounds longer numbers, so APISIX would resume its watches at wrong revisions.
 const REVISIONS_PER_MS: u64 = 100;
 
 /// Highest revision that a time stands for, so that no clock can use up the revisions.
@@ -130,9 +130,9 @@ fn set_fork(tables: &mut Tables, batch: &mut Batch, fork: ForkRecord) {
 }
 
 /// Applies an entry that begins a lineage.
-pub(crate) fn apply(group: &mut Group<'_>, entry: &BeginLineage) -> Result<Answer, Error> {
+pub(crate) fn apply(group: &mut Group<'_>, entry: &BeginLineage) -> Result<ApplyResponse, Error> {
     if entry.id != 0 && (entry.is_fork || group.extension.lineage.id == entry.parent) {
-        // A fork has no parent for the members of the old lineage to recognize: they don't share this log.
+        // A fork has no parent, so that members of the old lineage refuse it: they don't share its log.
         set(group, entry.id, entry.parent);
         if let Some(unix_ms) = entry.bump_unix_ms {
             bump(group, unix_ms)?;
@@ -143,7 +143,7 @@ pub(crate) fn apply(group: &mut Group<'_>, entry: &BeginLineage) -> Result<Answe
             group.delete_record(FORK_KEY);
         }
     }
-    Ok(Answer::Lineage(group.extension.lineage))
+    Ok(ApplyResponse::Lineage(group.extension.lineage))
 }
 
 /// Begins the lineage of a new cluster, unless it has one or was restored.
@@ -163,7 +163,7 @@ fn bump(group: &mut Group<'_>, unix_ms: u64) -> Result<(), Error> {
     let revision = bumped(group.revision(), unix_ms);
     if revision > group.revision() {
         group.copy_changes(&[], revision)?;
-        group.compact(revision.get())?;
+        group.compact(revision)?;
     }
     Ok(())
 }

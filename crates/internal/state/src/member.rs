@@ -12,7 +12,7 @@ use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord};
 
 use crate::tables::{Group, load_rows};
-use crate::{Answer, Store, Tables, alarm, lineage, version};
+use crate::{ApplyResponse, Store, Tables, alarm, lineage, version};
 
 /// Prefix of the keys of member records.
 pub(crate) const PREFIX: &[u8] = b"member/";
@@ -153,8 +153,9 @@ impl Members {
                 member.name.clone_from(&new.name);
                 member.client_urls.clone_from(&new.client_urls);
                 member.version = new.version;
-                // Proposals may overtake each other, and members take a decrease for another history.
-                member.held_index = member.held_index.max(new.held_index);
+                // Proposals may overtake each other, and other members would read a decrease as a sign of diverged
+                // histories.
+                member.durable_index = member.durable_index.max(new.durable_index);
                 member
             }
         };
@@ -223,7 +224,7 @@ pub(crate) fn replace(tables: &mut Tables, batch: &mut Batch, members: &[MemberR
 }
 
 /// Changes the membership and returns all members.
-pub(crate) fn change(group: &mut Group<'_>, request: &MemberChange) -> Result<Answer, Error> {
+pub(crate) fn change(group: &mut Group<'_>, request: &MemberChange) -> Result<ApplyResponse, Error> {
     let mut members = group.extension.members.clone();
     members.check(request)?;
     if let Some(change) = &request.change {
@@ -240,11 +241,11 @@ pub(crate) fn change(group: &mut Group<'_>, request: &MemberChange) -> Result<An
     let all = members.iter().cloned().collect();
     group.extension.members = members;
     if matches!(request.change, Some(Change::Arrive(_) | Change::Depart(_))) {
-        alarm::pass_on(group);
+        alarm::reassign(group);
     }
     lineage::begin_first(group, request.lineage_id);
     version::raise(group);
-    Ok(Answer::Members(all))
+    Ok(ApplyResponse::Members(all))
 }
 
 #[cfg(test)]
@@ -270,7 +271,7 @@ mod tests {
         let index = store.view().applied().index + 1;
         let entry = LogEntry { op: Some(op), ..LogEntry::default() };
         let outcome = store.apply(&[entry], LogPosition { term: 1, index }).unwrap().remove(0);
-        outcome.map(|answer| if let Answer::Members(members) = answer { members.len() } else { 0 })
+        outcome.map(|response| if let ApplyResponse::Members(members) = response { members.len() } else { 0 })
     }
 
     fn open(disk: &Disk) -> Store {

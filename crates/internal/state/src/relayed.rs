@@ -8,7 +8,7 @@ use stentor_mvcc::engine::{Engine, Family};
 use stentor_proto::storagepb::{Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 
-use crate::Answer;
+use crate::ApplyResponse;
 use crate::tables::Group;
 
 /// Key of the record that marks a relay. It has no value.
@@ -31,7 +31,7 @@ pub(crate) fn refuse(group: &Group<'_>, op: &Op) -> Option<EtcdError> {
 }
 
 /// Applies changes of the source.
-pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<Answer, Error> {
+pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<ApplyResponse, Error> {
     if !group.extension.is_relay {
         if group.revision() > Revision::FIRST || !group.extension.leases.is_empty() {
             return Err(Error::bug("a store with keys of its own can't become a relay"));
@@ -44,11 +44,11 @@ pub(crate) fn apply(group: &mut Group<'_>, relayed: &Relayed) -> Result<Answer, 
     if let Some(listed) = Revision::new(relayed.compacted).filter(|listed| *listed > Revision::ZERO) {
         // A list doesn't show what was deleted up to its revision.
         group.break_history(listed.next());
-        match group.compact(relayed.compacted) {
+        match group.compact(listed) {
             // The entry was proposed twice.
             Ok(_) | Err(Error::Refused(EtcdError::Compacted)) => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(Answer::Relayed(group.revision()))
+    Ok(ApplyResponse::Relayed(group.revision()))
 }

@@ -11,7 +11,8 @@ use crate::tables::Purpose;
 use crate::{Store, View, alarm, ancestors, identity, lineage, version};
 
 impl Store {
-    /// Starts a snapshot of the current state for a backup, without the members of the cluster. `server_version` is stored in the header.
+    /// Starts a snapshot of the current state for a backup, without the members of the cluster. `server_version` is
+    /// stored in the header.
     ///
     /// # Errors
     /// Returns an error if the storage engine fails.

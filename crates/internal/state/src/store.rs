@@ -2,27 +2,28 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use stentor_mvcc::engine::Engine;
-use stentor_mvcc::{Error, LogPosition, Options, work};
+use stentor_mvcc::internal::{ResponseGuard, work};
+use stentor_mvcc::{Error, LogPosition, Options};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 
 use crate::apply::evaluate;
-use crate::{Answer, Caller, Outcome, Tables, View, version};
+use crate::{ApplyResponse, Caller, Outcome, Tables, View, version};
 
-/// A log entry for [`Store::apply_and_answer`], with whatever the caller needs to answer it.
+/// A log entry for [`Store::apply_and_respond`], with whatever the caller needs to respond to it.
 pub trait Input {
     /// Returns the entry.
     fn entry(&self) -> &LogEntry;
 
-    /// Returns whether a caller waits for the answer.
+    /// Returns whether a caller waits for the response.
     fn is_awaited(&self) -> bool;
 
     /// Receives the [running checksum](stentor_mvcc::View::checksum) after this entry. It is valid once the group is
     /// committed.
     fn set_checksum(&mut self, _checksum: u64) {}
 
-    /// Receives the [work](stentor_mvcc::work) of evaluating this entry.
+    /// Receives the [work](stentor_mvcc::internal::work) of evaluating this entry.
     fn set_work(&mut self, _work: u64) {}
 }
 
@@ -110,59 +111,60 @@ impl Store {
     ///
     /// # Errors
     /// Returns an error if the store can't apply entries; the group then has no visible effect. Also returns an error
-    /// if the group was applied, but an answer can't be read. A refused entry is an outcome, not an error.
+    /// if the group was applied, but a response can't be read. A refused entry is an outcome, not an error.
     pub fn apply(&self, entries: &[LogEntry], last: LogPosition) -> Result<Vec<Outcome>, Error> {
-        let outcomes = self.apply_and_answer(entries, last, |outcomes| outcomes)?;
+        let outcomes = self.apply_and_respond(entries, last, |outcomes| outcomes)?;
         let read = |(_, outcome): (_, Outcome)| match outcome {
-            Ok(answer) => answer.read().map(Ok),
+            Ok(response) => response.read().map(Ok),
             Err(refusal) => Ok(Err(refusal)),
         };
         outcomes.into_iter().map(read).collect()
     }
 
-    /// Like [`Store::apply`], but passes each input with its outcome to `answer`, before observers learn that the
-    /// answers were sent ([`Observer::answered`](stentor_mvcc::Observer::answered)). `answer` must not write to the
-    /// store. Key-value pairs that only the answers need are not read here, where they would delay other writes: the
-    /// caller reads them later.
+    /// Like [`Store::apply`], but passes each input with its outcome to `respond`, before observers learn that the
+    /// responses were sent ([`Observer::responded`](stentor_mvcc::Observer::responded)). `respond` must not write to
+    /// the store. Key-value pairs that only the responses need are not read here, where they would delay other writes:
+    /// the caller reads them later.
     ///
     /// # Errors
-    /// Passes an error to `answer` if the store can't apply entries. The group then has no visible effect.
-    pub fn apply_and_answer<I: Input, T>(
+    /// Passes an error to `respond` if the store can't apply entries. The group then has no visible effect.
+    pub fn apply_and_respond<I: Input, T>(
         &self,
         inputs: impl IntoIterator<Item = I>,
         last: LogPosition,
-        answer: impl FnOnce(Result<Vec<(I, Outcome)>, Error>) -> T,
+        respond: impl FnOnce(Result<Vec<(I, Outcome)>, Error>) -> T,
     ) -> T {
-        let _answering = self.mvcc.answer_guard();
+        let _responding = ResponseGuard::new(&self.mvcc);
         let outcomes = self.mvcc.write(|group| {
             group.applied = last;
             let apply = |mut input: I| {
                 let (outcome, work) = work::measure(|| evaluate(group, &input));
                 let outcome = outcome?;
                 input.set_work(work);
-                // Only a member that was downgraded while the last one was upgraded can be left behind.
+                // The entry may have raised the cluster version. That exceeds this member's only if it was downgraded
+                // meanwhile.
                 version::check(group.extension.version, self.supported_version)?;
                 input.set_checksum(group.checksum());
                 Ok((input, outcome))
             };
             inputs.into_iter().map(apply).collect()
         });
-        answer(outcomes)
+        respond(outcomes)
     }
 
     /// Applies one operation without a log, at the next log position. Needs no permissions.
     ///
     /// # Errors
     /// Returns the reason why the operation was refused, or an error if the store can't apply entries. If the operation
-    /// was applied, but pairs of the answer can't be read, it returns an error as well.
-    pub fn execute(&self, op: Op) -> Result<Answer, Error> {
+    /// was applied, but pairs of the response can't be read, it returns an error as well.
+    pub fn execute(&self, op: Op) -> Result<ApplyResponse, Error> {
         let entry = LogEntry { time_unix_ms: self.mvcc.now(), by_member: true, op: Some(op), ..LogEntry::default() };
-        let answering = self.mvcc.answer_guard();
+        let responding = ResponseGuard::new(&self.mvcc);
         let outcome = self.mvcc.write(|group| {
             group.applied.index += 1;
             evaluate(group, &&entry)
         });
-        drop(answering);
+        drop(responding);
         outcome??.read()
     }
 

@@ -42,7 +42,7 @@ impl TableRows {
         result.map_err(|_| RestoreError::Damaged(format!("record {} is malformed", key.escape_ascii())))
     }
 
-    /// Returns the records for a [`SnapshotWriter`](stentor_mvcc::snapshot::SnapshotWriter). Names must be valid UTF-8,
+    /// Returns the records for a [`SnapshotWriter`](stentor_mvcc::internal::SnapshotWriter). Names must be valid UTF-8,
     /// and ids of leases not 0, or the restored store can't be opened.
     pub fn to_records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let leases =

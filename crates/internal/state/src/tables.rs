@@ -37,7 +37,7 @@ pub(crate) type Group<'a> = stentor_mvcc::Group<'a, Tables>;
 /// The purpose of a snapshot.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Purpose {
-    /// Begins another cluster, so it lacks all that belongs to this one.
+    /// Restored as a new cluster, so it omits this cluster's members, lineage and journal cursor.
     Backup,
     /// Brings a member of this cluster up to date.
     Member,
@@ -87,8 +87,8 @@ impl Extension for Tables {
     }
 }
 
-/// Passes each record with this key prefix to `add`, which gets the rest of the key and the value, and returns `None` if
-/// they are invalid. `kind` names the table in that error.
+/// Passes each record with this key prefix to `add`, which gets the rest of the key and the value, and returns `None`
+/// if they are invalid. `kind` names the table in that error.
 pub(crate) fn load_rows(
     engine: &dyn Engine,
     prefix: &[u8],

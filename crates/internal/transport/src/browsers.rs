@@ -83,8 +83,8 @@ impl BrowserRules {
         !names_its_page(request.headers()) || self.check(request, is_encrypted).is_ok()
     }
 
-    /// Answers an HTTP request with the response of `serve`, unless it is refused or only asks what is allowed.
-    pub(crate) async fn answer<F, E>(
+    /// Passes an HTTP request to `serve`, unless it is refused or is a CORS preflight request.
+    pub(crate) async fn serve<F, E>(
         &self,
         request: Request<Body>,
         is_encrypted: bool,

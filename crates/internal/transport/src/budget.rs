@@ -85,7 +85,7 @@ pub(crate) struct Budget {
     decoding: [FairSemaphore; 2],
     /// Sum of the ledgers, which can be read without their lock.
     used: AtomicUsize,
-    /// One for each part. No other lock is taken while this one is held.
+    /// One ledger for each part. No other lock is taken while this one is held.
     ledgers: Mutex<[Ledger<Option<Holder>>; BUFFERS + 1]>,
     metrics: BudgetMetrics,
 }
@@ -121,12 +121,12 @@ impl Budget {
         }))
     }
 
-    /// Enters what an account holds of a part, and closes connections until the buffers fit into the budget.
+    /// Records what an account holds of a part, and closes connections until the buffers fit into the budget.
     fn update(&self, account: &MemoryAccount, part: usize) {
         let now = Instant::now();
         let mut ledgers = self.ledgers.lock();
         ledgers[part].update(account.0.client, |before, holder| {
-            // What is about to be freed is left out, or more clients would pay for it.
+            // A closing connection counts as empty, or further connections would be closed for its memory.
             let bytes = if account.is_closed() { 0 } else { whole_blocks(account.0.held[part].load(Relaxed)) };
             if holder.is_none() || bytes < before {
                 *holder = Some(Holder { account: account.clone(), since: now });

@@ -30,7 +30,8 @@ impl ClientId {
         self.peer
     }
 
-    /// Returns the address that shares go by. For IPv6 that is the /64 network, since one machine may own all of it.
+    /// Returns the address by which resources are shared. For IPv6 that is the /64 network, since one machine may own
+    /// all of it.
     pub fn address(self) -> IpAddr {
         match self.peer.ip().to_canonical() {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -72,9 +73,9 @@ pub struct WorkAccount {
     progress: Arc<AtomicUsize>,
     rounds: Cell<u64>,
     is_late: Cell<bool>,
-    /// Since when the socket is full.
+    /// Time at which the socket became full.
     full_since: Cell<Option<Instant>>,
-    /// When it last took data again, with the [pauses](WorkAccount::paused) up to then.
+    /// Time at which the socket last accepted data again, with the [pauses](WorkAccount::paused) up to then.
     resumed: Cell<Option<(Instant, Duration)>>,
 }
 

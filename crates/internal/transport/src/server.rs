@@ -23,7 +23,7 @@ const CUT_TIME: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub struct Server(Arc<ServerState>);
 
-/// What the connections of a server share.
+/// State that the connections of a server share.
 #[derive(Debug)]
 pub(crate) struct ServerState {
     pub(crate) settings: Settings,

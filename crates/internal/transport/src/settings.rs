@@ -39,6 +39,6 @@ pub struct Keepalive {
     pub min_time: Duration,
     /// Time without data from the client after which the server sends a ping. `None` disables this.
     pub interval: Option<Duration>,
-    /// Time after which a connection without an answer to a ping is closed.
+    /// Time after which a connection without a response to a ping is closed.
     pub timeout: Duration,
 }

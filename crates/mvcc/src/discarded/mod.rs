@@ -119,9 +119,9 @@ impl View {
     /// it [can tell apart](crate::Options::delete_summary_bytes).
     ///
     /// ```
-    /// use stentor_mvcc::{Coverage, Store, engine::memory};
+    /// use stentor_mvcc::{Coverage, Store, engine::memory::MemoryEngine};
     /// use stentor_proto::{KeyInterval, etcdserverpb::PutRequest};
-    /// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let store = Store::open(MemoryEngine::default(), Default::default())?;
     /// let from = store.view().revision().next();
     /// for _ in 0..3 {
     ///     store.put(PutRequest { key: "busy".into(), ..Default::default() })?;

@@ -182,6 +182,15 @@ impl MemoryEngine {
     }
 }
 
+impl Default for MemoryEngine {
+    /// Creates an empty engine on a disk of its own.
+    fn default() -> MemoryEngine {
+        let disk = Disk::new();
+        disk.inner.writing.lock().in_use = true;
+        MemoryEngine { disk, generation: 0, failed: Failure::default() }
+    }
+}
+
 impl Drop for MemoryEngine {
     fn drop(&mut self) {
         let mut writing = self.disk.inner.writing.lock();

@@ -9,9 +9,7 @@ mod damage;
 mod error;
 mod failure;
 pub mod memory;
-// Public for fuzzing only; not covered by semantic versioning.
-#[doc(hidden)]
-pub mod parse;
+pub(crate) mod parse;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 #[cfg(test)]
@@ -94,22 +92,6 @@ pub trait Read: Send + Sync {
             }
         }
         Ok(())
-    }
-
-    /// Returns the values of many keys, in the same order. More efficient than reading them one by one.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Read::get`]. A single unreadable value fails the call.
-    fn get_many(&self, family: Family, keys: &[[u8; 12]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        if let [key] = keys {
-            return Ok(vec![self.get(family, key)?]);
-        }
-        let mut values = vec![None; keys.len()];
-        self.visit_many(family, keys, &mut |position, value| {
-            values[position] = Some(Bytes::copy_from_slice(value));
-            keys.len()
-        })?;
-        Ok(values)
     }
 
     /// Passes the values of those keys that exist to `visit`, in any order, and possibly on other threads. The more keys

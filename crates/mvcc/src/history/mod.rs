@@ -8,11 +8,11 @@
 //!
 //! ```
 //! use stentor_mvcc::history::Timeline;
-//! use stentor_mvcc::{Responses, Store, engine::memory};
+//! use stentor_mvcc::{Responses, Store, engine::memory::MemoryEngine};
 //! use stentor_proto::KeyInterval;
 //! use stentor_proto::etcdserverpb::PutRequest;
 //!
-//! let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+//! let store = Store::open(MemoryEngine::default(), Default::default())?;
 //! for (unix_ms, value) in [(1_000, "good"), (9_000, "broken")] {
 //!     store.write(|group| {
 //!         group.begin(unix_ms, Responses::Dropped);
@@ -41,6 +41,7 @@ mod usage;
 pub use archive::{Archive, ArchiveDisk, ArchiveError, MemoryDisk, Retention, Space, Step, Unusable};
 pub use error::Error;
 pub use page::{PAGE_BYTES, Page};
+pub use stentor_proto::storagepb::ClockJump;
 pub use timeline::{
     CLOCK_TOLERANCE_MS, Change, Difference, Match, Resolved, Search, Searched, Stamp, Timeline, TreeEntry,
 };

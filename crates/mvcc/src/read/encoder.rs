@@ -12,7 +12,8 @@ use super::cursor::{Cursor, End, Field};
 use super::pairs::encode_head;
 use super::range::CHUNK;
 use super::state::{Epoch, Pinned, PublishedState};
-use crate::{Error, View, txn, work};
+use crate::write::txn;
+use crate::{Error, View, work};
 
 /// [Work](crate::work) after which a step ends, even if it has read few bytes.
 const STEP_WORK: u64 = 64 << 20;
@@ -24,12 +25,13 @@ const STEP_WORK: u64 = 64 << 20;
 /// while you [take](Encoder::take) the message.
 ///
 /// ```
-/// # use stentor_mvcc::{Store, engine::memory};
+/// # use stentor_mvcc::internal::Encoder;
+/// # use stentor_mvcc::{Store, engine::memory::MemoryEngine};
 /// # use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// # let store = Store::open(MemoryEngine::default(), Default::default())?;
 /// store.put(PutRequest { key: "k".into(), value: vec![0; 5_000].into(), ..Default::default() })?;
 /// let request = RangeRequest { key: "k".into(), ..Default::default() };
-/// let mut encoder = store.view().encode_range(&request, &Default::default())?;
+/// let mut encoder = Encoder::range(&store.view(), &request, &Default::default())?;
 /// while !encoder.is_measured() {
 ///     encoder.measure(1_000)?;
 ///     encoder.shrink_to(1_000);
@@ -103,25 +105,13 @@ pub struct FirstPairs {
     pub continues_after: Option<Bytes>,
 }
 
-impl View {
-    /// Like [`View::range`], but prepares to encode the `RangeResponse`, with `header` and this view's revision.
-    ///
-    /// # Errors
-    /// Returns the errors of [`View::range`].
-    pub fn encode_range(&self, request: &RangeRequest, header: &ResponseHeader) -> Result<Encoder, Error> {
-        let header = Some(ResponseHeader { revision: self.revision().get(), ..*header });
-        let mut encoder = Encoder::default();
-        encoder.add_fields(&RangeResponse { header, ..RangeResponse::default() });
-        encoder.steps.extend(txn::cursor(self, request)?.map(|cursor| Step::Pairs(Box::new(cursor))));
-        Ok(encoder)
-    }
-
+impl FirstPairs {
     /// Reads the first pairs of a range in key order, up to its limit and `max_bytes`, but at least one.
     ///
     /// # Errors
     /// Returns the errors of [`View::range`].
-    pub fn first_pairs(&self, request: &RangeRequest, max_bytes: usize) -> Result<FirstPairs, Error> {
-        let mut cursor = Box::new(Cursor::range(self.clone(), Field::Kvs, request)?);
+    pub fn read(view: &View, request: &RangeRequest, max_bytes: usize) -> Result<FirstPairs, Error> {
+        let mut cursor = Box::new(Cursor::range(view.clone(), Field::Kvs, request)?);
         let mut piece = cursor.read(max_bytes)?;
         while cursor.position.end.is_none() && piece.len < piece.room() {
             let before = cursor.position.clone();
@@ -145,6 +135,18 @@ impl View {
 debug_fields!(Encoder { remaining });
 
 impl Encoder {
+    /// Like [`View::range`], but prepares to encode the `RangeResponse`, with `header` and the view's revision.
+    ///
+    /// # Errors
+    /// Returns the errors of [`View::range`].
+    pub fn range(view: &View, request: &RangeRequest, header: &ResponseHeader) -> Result<Encoder, Error> {
+        let header = Some(ResponseHeader { revision: view.revision().get(), ..*header });
+        let mut encoder = Encoder::default();
+        encoder.add_fields(&RangeResponse { header, ..RangeResponse::default() });
+        encoder.steps.extend(txn::cursor(view, request)?.map(|cursor| Step::Pairs(Box::new(cursor))));
+        Ok(encoder)
+    }
+
     pub(crate) fn add(&mut self, step: Step) {
         self.steps.push_back(step);
     }
@@ -312,7 +314,7 @@ impl Encoder {
         let end_of_step = work::done() + STEP_WORK;
         let mut ready = Vec::new();
         let mut length = 0;
-        // A pair that doesn't fit is read in vain, so the second half isn't filled at any price.
+        // A pair that doesn't fit would be read in vain, so stop once the buffer is half full.
         while self.has_forgotten && length <= max_bytes / 2 && work::done() <= end_of_step {
             let (mut cursor, skipped) = match self.parts.pop_front() {
                 Some(Part::Unread(cursor, skipped)) => (cursor, skipped),

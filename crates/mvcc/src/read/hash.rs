@@ -22,14 +22,16 @@ const STEP_BYTES: u64 = 1 << 20;
 /// Number of puts that a hash takes from the index at a time. They need up to 32 MiB.
 const LIVE_PUTS: usize = 1 << 20;
 
-/// The data that [`View::hash`] covers.
+/// The data that [`View::hash`] covers. `None` and [`Revision::ZERO`] stand for the newest revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hashed {
-    /// The pairs at a revision: see [`View::hash_kv`].
-    Pairs(i64),
-    /// The changes up to a revision: see [`View::hash_history`].
-    History(i64),
-    /// The raw content of the engine. Members may differ.
+    /// The pairs that exist at a revision, for etcd's HashKV call. Stores that have applied the same writes up to the
+    /// revision have the same hash, even if their compacted revisions differ.
+    Pairs(Option<Revision>),
+    /// All readable changes up to a revision. This detects more differences than [`Hashed::Pairs`], but is only
+    /// comparable between stores with the same compacted revision, whether or not they have reclaimed its space.
+    History(Option<Revision>),
+    /// The raw content of the engine, for etcd's Hash call. Stores with the same keys and history may differ.
     Engine,
 }
 
@@ -44,61 +46,52 @@ pub struct KvHash {
     pub revision: Revision,
 }
 
-impl View {
-    /// Hashes the pairs that exist at a revision; 0 or less means the latest. Stores that have applied the same writes
-    /// up to the revision have the same hash, even if their compacted revisions differ.
-    ///
-    /// # Errors
-    /// Returns [`FutureRev`](stentor_proto::EtcdError::FutureRev) or [`Compacted`](stentor_proto::EtcdError::Compacted)
-    /// if the revision can't be read, or an error of the storage engine.
-    pub fn hash_kv(&self, revision: i64) -> Result<KvHash, Error> {
-        self.hash(Hashed::Pairs(revision), &|| true)
-    }
-
-    /// Hashes all readable changes up to a revision; 0 or less means the latest. It detects more differences than
-    /// [`View::hash_kv`], but the result is only comparable between stores with the same compacted revision. It doesn't
-    /// depend on whether the compaction has already reclaimed its space.
-    ///
-    /// # Errors
-    /// Returns the errors of [`View::hash_kv`].
-    pub fn hash_history(&self, revision: i64) -> Result<KvHash, Error> {
-        self.hash(Hashed::History(revision), &|| true)
-    }
-
-    /// Computes a hash, for as long as it `is_wanted`. This reads the whole store, and logs its progress.
-    ///
-    /// # Errors
-    /// Returns [`Canceled`](EtcdError::Canceled) if it is no longer wanted, and the errors of [`View::hash_kv`].
-    pub fn hash(&self, hashed: Hashed, is_wanted: &dyn Fn() -> bool) -> Result<KvHash, Error> {
-        let progress = ProgressLog::new("hashing the store", "bytes", self.logical_bytes());
-        let mut unreported = 0;
-        let on_read = &mut |bytes: u64| {
-            unreported += bytes;
-            if unreported < STEP_BYTES {
-                return Ok(());
-            }
-            progress.add(std::mem::take(&mut unreported));
-            if is_wanted() { Ok(()) } else { Err(EtcdError::Canceled) }
-        };
-        match hashed {
-            Hashed::Pairs(revision) => {
-                let at = self.state().readable(revision)?;
-                let mut live = LivePuts::new(self.index(), at, LIVE_PUTS);
-                self.hash_changes(at, on_read, &mut |id, _| live.contains(id))
-            }
-            Hashed::History(revision) => {
-                let compacted = self.compacted().unwrap_or_default();
-                let mut live = LivePuts::new(self.index(), compacted, LIVE_PUTS);
-                let is_readable = &mut |id: ChangeId, key: &[u8]| match id.revision.cmp(&compacted) {
-                    Ordering::Less => live.contains(id),
-                    // A watch from here also reads the tombstones.
-                    Ordering::Equal => self.index().change_at(key, compacted).is_some_and(|newest| newest.id == id),
-                    Ordering::Greater => true,
-                };
-                self.hash_changes(self.state().readable(revision)?, on_read, is_readable)
-            }
-            Hashed::Engine => self.hash_engine(on_read),
+/// Like [`View::hash`], but gives up when `is_wanted` returns false.
+///
+/// # Errors
+/// Returns [`Canceled`](EtcdError::Canceled) if it gives up, and the errors of [`View::hash`].
+pub fn hash_while(view: &View, hashed: Hashed, is_wanted: &dyn Fn() -> bool) -> Result<KvHash, Error> {
+    let progress = ProgressLog::new("hashing the store", "bytes", view.logical_bytes());
+    let mut unreported = 0;
+    let on_read = &mut |bytes: u64| {
+        unreported += bytes;
+        if unreported < STEP_BYTES {
+            return Ok(());
         }
+        progress.add(std::mem::take(&mut unreported));
+        if is_wanted() { Ok(()) } else { Err(EtcdError::Canceled) }
+    };
+    let readable = |revision: Option<Revision>| view.state().readable(revision.map_or(0, Revision::get));
+    match hashed {
+        Hashed::Pairs(revision) => {
+            let at = readable(revision)?;
+            let mut live = LivePuts::new(view.index(), at, LIVE_PUTS);
+            view.hash_changes(at, on_read, &mut |id, _| live.contains(id))
+        }
+        Hashed::History(revision) => {
+            let compacted = view.compacted().unwrap_or_default();
+            let mut live = LivePuts::new(view.index(), compacted, LIVE_PUTS);
+            let is_readable = &mut |id: ChangeId, key: &[u8]| match id.revision.cmp(&compacted) {
+                Ordering::Less => live.contains(id),
+                // A watch from here also reads the tombstones.
+                Ordering::Equal => view.index().change_at(key, compacted).is_some_and(|newest| newest.id == id),
+                Ordering::Greater => true,
+            };
+            view.hash_changes(readable(revision)?, on_read, is_readable)
+        }
+        Hashed::Engine => view.hash_engine(on_read),
+    }
+}
+
+impl View {
+    /// Hashes the store's content, to compare it with that of another store. Reads all of history from disk, and logs
+    /// its progress. To compare replicas without reading anything, use the [running checksum](View::checksum).
+    ///
+    /// # Errors
+    /// Returns [`FutureRev`](EtcdError::FutureRev) or [`Compacted`](EtcdError::Compacted) if the revision can't be
+    /// read, or an error of the storage engine.
+    pub fn hash(&self, hashed: Hashed) -> Result<KvHash, Error> {
+        hash_while(self, hashed, &|| true)
     }
 
     fn hash_changes(
@@ -195,11 +188,11 @@ mod tests {
 
     use super::*;
     use crate::Store;
-    use crate::engine::memory::{Disk, MemoryEngine};
+    use crate::engine::memory::MemoryEngine;
 
     #[test]
     fn live_puts_are_found_in_several_passes() {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
         for n in 0..100 {
             store.put(PutRequest { key: (n * 7 % 30).to_string().into(), ..Default::default() }).unwrap();
         }
@@ -213,12 +206,13 @@ mod tests {
 
     #[test]
     fn a_hash_that_is_no_longer_wanted_ends() {
-        let store: Store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store: Store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
         let value = vec![0; STEP_BYTES as usize].into();
         store.put(PutRequest { key: "k".into(), value, ..Default::default() }).unwrap();
-        for hashed in [Hashed::Pairs(0), Hashed::History(0), Hashed::Engine] {
-            assert!(store.view().hash(hashed, &|| true).is_ok());
-            assert!(matches!(store.view().hash(hashed, &|| false), Err(Error::Refused(EtcdError::Canceled))));
+        for hashed in [Hashed::Pairs(None), Hashed::History(None), Hashed::Engine] {
+            assert!(store.view().hash(hashed).is_ok());
+            let unwanted = hash_while(&store.view(), hashed, &|| false);
+            assert!(matches!(unwanted, Err(Error::Refused(EtcdError::Canceled))));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads. A [`View`](view::View) holds one published state, and answers from its key index and from history.
+//! Reads. A [`View`](view::View) holds one published state, and serves them from its key index and from history.
 //!
 //! A response is built in three layers: `range` selects keys, `cursor` reads their pairs a piece at a time, and `encoder`
 //! puts the pieces into a message.

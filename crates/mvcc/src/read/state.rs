@@ -16,7 +16,7 @@ use crate::{Attachments, ChangeId, Error, LogPosition, Record, work};
 #[derive(Clone)]
 pub(crate) struct PublishedState {
     pub(crate) engine: Arc<dyn Engine>,
-    /// Has the records of a state that compaction doesn't wait for; see [`Encoder::follow`](crate::Encoder::follow).
+    /// Has the records of a state that compaction doesn't wait for; see [`Encoder::follow`](super::encoder::Encoder::follow).
     pub(crate) pinned: Option<Arc<Pinned>>,
     pub(crate) cache: Arc<Cache>,
     pub(crate) index: IndexView,

@@ -5,8 +5,9 @@ use rand::{Rng, SeedableRng};
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader};
 
-use crate::engine::memory::{Disk, MemoryEngine};
-use crate::{Encoder, Options, Store, work};
+use crate::engine::memory::MemoryEngine;
+use crate::internal::{Encoder, FirstPairs};
+use crate::{Options, Store, work};
 
 fn key(n: u32) -> Bytes {
     format!("k{n:04}").into()
@@ -22,13 +23,13 @@ fn put(store: &Store, n: u32, value: Vec<u8>) {
 
 fn filled(keys: u32, cache_bytes: usize) -> Store {
     let options = Options { cache_bytes, ..Options::default() };
-    let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap();
+    let store = Store::open(MemoryEngine::default(), options).unwrap();
     (0..keys).for_each(|n| put(&store, n, vec![b'v'; 100]));
     store
 }
 
 fn encoder(store: &Store, request: &RangeRequest) -> Encoder {
-    store.view().encode_range(request, &ResponseHeader::default()).unwrap()
+    Encoder::range(&store.view(), request, &ResponseHeader::default()).unwrap()
 }
 
 fn list(store: &Store, request: &RangeRequest) -> RangeResponse {
@@ -95,7 +96,7 @@ fn first_pairs_continue_where_they_ended() {
         let mut rest = RangeRequest { limit, ..all() };
         let mut pairs = Vec::new();
         loop {
-            let first = store.view().first_pairs(&rest, max_bytes).unwrap();
+            let first = FirstPairs::read(&store.view(), &rest, max_bytes).unwrap();
             assert!(first.keys == 1 || first.encoder.remaining() <= max_bytes as u64);
             pairs.extend(RangeResponse::decode(&first.encoder.into_vec().unwrap()[..]).unwrap().kvs);
             let Some(last) = first.continues_after else { break };

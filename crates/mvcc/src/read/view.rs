@@ -11,7 +11,6 @@ use super::source::{Source, decode, keys_of};
 use super::state::PublishedState;
 use crate::engine::Family;
 use crate::history::record::Parts;
-use crate::key_index::IndexView;
 use crate::{Attachments, ChangeId, Error, LogPosition, RangeResult, Record, work};
 
 /// Number of records (about 0.1 ms) after which a scan yields the CPU. Otherwise the kernel could let other threads
@@ -99,11 +98,6 @@ impl View {
         self.state.index.count(range, self.state.revision)
     }
 
-    /// Returns the key index.
-    pub fn index(&self) -> &IndexView {
-        &self.state.index
-    }
-
     /// Returns the keys attached to leases.
     pub fn attachments(&self) -> &Attachments {
         &self.state.attachments
@@ -162,7 +156,7 @@ impl View {
     /// Reads the [previous pairs](View::pair_before) of many changes together, in parallel if they are on disk.
     /// Returns them encoded, in the order of `changes`.
     ///
-    /// `None` means "not read", so [`View::pair_before`] has to answer for that change. This is the case once the pairs
+    /// `None` means "not read", so [`View::pair_before`] has to be called for that change. This is the case once the pairs
     /// exceed `max_bytes`, and wherever a change hasn't simply replaced a put of an earlier revision.
     ///
     /// # Errors
@@ -212,7 +206,7 @@ impl View {
     }
 
     /// Returns the record of a change that this view can read: one in its [history](View::history), one that such a
-    /// change has replaced, or one that the [index](View::index) finds. Doesn't fill the cache.
+    /// change has replaced, or one that the key index finds. Doesn't fill the cache.
     ///
     /// # Errors
     /// Returns [`Error::Record`] if there is no such change, or an error of the storage engine.
@@ -220,7 +214,7 @@ impl View {
         self.state.replaced_record(id)
     }
 
-    /// Reads the records of changes that the [index](View::index) has found, given in ascending order. Returns only the
+    /// Reads the records of changes that the key index has found, given in ascending order. Returns only the
     /// first ones if these take more than `max_bytes` of memory, but at least one.
     ///
     /// # Errors
@@ -283,13 +277,13 @@ mod tests {
     use prost::Message as _;
     use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
-    use crate::engine::memory::{Disk, MemoryEngine};
+    use crate::engine::memory::MemoryEngine;
     use crate::{Options, Store};
 
     #[test]
     fn pairs_that_are_read_together_equal_single_ones() {
         let options = Options::default();
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap();
+        let store = Store::open(MemoryEngine::default(), options).unwrap();
         let put = PutRequest { key: "k".into(), value: vec![1; 100].into(), ..Default::default() };
         let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
         (0..2).for_each(|_| drop(store.put(put.clone()).unwrap()));

@@ -42,7 +42,6 @@ impl<R: Read> SnapshotContents<R> {
     }
 
     /// Returns the header of the snapshot.
-    #[doc(hidden)] // Its type is internal.
     pub fn header(&self) -> &SnapshotHeader {
         &self.frames.header
     }

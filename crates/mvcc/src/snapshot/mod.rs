@@ -9,23 +9,22 @@
 //! A snapshot contains everything that is readable, and nothing that compaction has made unnecessary. Applications with
 //! an [`Extension`](crate::Extension) decide which of its records to include.
 
-mod contents;
+pub(crate) mod contents;
 mod frame;
 mod reader;
 mod restore;
-mod uncached;
-mod writer;
+pub(crate) mod uncached;
+pub(crate) mod writer;
 
 use sha2::{Digest, Sha256};
 
 use crate::Error;
 use crate::engine::EngineError;
 
-pub use contents::{Content, SnapshotContents, verify};
+pub use contents::verify;
 pub use reader::SnapshotReader;
 pub use restore::{RecordAction, RestoreOptions, Restored, restore, restore_with};
-pub use uncached::Uncached;
-pub use writer::SnapshotWriter;
+pub use stentor_proto::storagepb::SnapshotHeader;
 
 /// Errors of restoring a snapshot. The engine then contains an incomplete store, which can't be opened.
 #[derive(Debug, thiserror::Error)]

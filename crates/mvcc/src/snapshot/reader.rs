@@ -108,7 +108,6 @@ impl SnapshotReader {
     }
 
     /// Returns the header of the snapshot.
-    #[doc(hidden)] // Its type is internal.
     pub fn header(&self) -> &SnapshotHeader {
         &self.header
     }

@@ -36,7 +36,7 @@ pub struct Restored {
     /// The snapshot's header.
     pub header: SnapshotHeader,
     /// The store's revision.
-    pub revision: i64,
+    pub revision: Revision,
     /// Log position from which the store continues.
     pub applied: LogPosition,
 }
@@ -46,8 +46,8 @@ pub struct Restored {
 ///
 /// ```
 /// use stentor_mvcc::snapshot::{RestoreOptions, Trailer, restore};
-/// use stentor_mvcc::{Store, engine::memory};
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// use stentor_mvcc::{Store, engine::memory::MemoryEngine};
+/// # let store = Store::open(MemoryEngine::default(), Default::default())?;
 /// let mut snapshot = store.snapshot("example 1.0")?;
 /// let mut bytes = Vec::new();
 /// let mut trailer = Trailer::default();
@@ -57,7 +57,7 @@ pub struct Restored {
 /// }
 /// bytes.extend_from_slice(&trailer.finish());
 ///
-/// let engine = memory::MemoryEngine::open(&memory::Disk::new())?;
+/// let engine = MemoryEngine::default();
 /// restore(&mut &bytes[..], &engine, &RestoreOptions { trailer: true, ..Default::default() })?;
 /// assert_eq!(Store::open(engine, Default::default())?.view().revision().get(), 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -202,7 +202,7 @@ impl Restorer<'_> {
         engine.write(batch, Durability::Synced)?;
         engine.flush()?;
         let applied = meta::applied(progress);
-        Ok(Restored { revision: progress.revision, applied, header })
+        Ok(Restored { revision: revision(progress.revision)?, applied, header })
     }
 }
 

@@ -35,8 +35,8 @@ pub enum CompactionStep {
         scanned: usize,
         /// Number of deleted records.
         deleted: usize,
-        /// Tells whether there is time for a pause.
-        lead: Lead,
+        /// How reclaiming keeps up with writes. Stentor's server paces its steps by it; other callers can ignore it.
+        lead: CompactionLead,
     },
     /// Reclaimed all space of the compaction at this revision.
     Finished(Revision),
@@ -44,7 +44,7 @@ pub enum CompactionStep {
 
 /// Speed of reclaiming, compared with that of writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lead {
+pub enum CompactionLead {
     /// At least twice as fast. Reclaiming yields its CPU.
     Ahead,
     /// Less than twice as fast.
@@ -142,9 +142,9 @@ impl<E: Extension> Store<E> {
     /// If the compaction passes the [index checkpoint](Store::checkpoint_index), the first step writes a new one.
     ///
     /// ```
-    /// use stentor_mvcc::{CompactionStep, Store, engine::memory};
+    /// use stentor_mvcc::{CompactionStep, Store, engine::memory::MemoryEngine};
     /// use stentor_proto::etcdserverpb::PutRequest;
-    /// let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// let store = Store::open(MemoryEngine::default(), Default::default())?;
     /// for _ in 0..10 {
     ///     store.put(PutRequest { key: "k".into(), value: "v".into(), ..Default::default() })?;
     /// }
@@ -207,11 +207,13 @@ impl<E: Extension> Store<E> {
         let cost = replay_cost(records.len() as u64, records.iter().map(Record::logical_bytes).sum());
         pace.scanned += cost;
         let lead = if cpu == Cpu::Yield {
-            Lead::Ahead
+            CompactionLead::Ahead
         } else if target == compacted {
-            Lead::Behind
+            CompactionLead::Behind
         } else {
-            Lead::Overtaken { revisions: cost.div_ceil(pace.cost_per_revision(self.history_cost(), view.revision())) }
+            CompactionLead::Overtaken {
+                revisions: cost.div_ceil(pace.cost_per_revision(self.history_cost(), view.revision())),
+            }
         };
         let sizes = replaced_sizes(&view, &records, &scanned, cpu)?;
         let mut deleted = 0;
@@ -263,7 +265,7 @@ impl<E: Extension> Store<E> {
         let retained = counted.unwrap_or(Retained::new(target)).count(&view, &compactor.scanned, RETAINED_PER_STEP)?;
         if !retained.is_all {
             compactor.retained = Some(retained);
-            return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0, lead: Lead::Ahead });
+            return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0, lead: CompactionLead::Ahead });
         }
         // A restart resumes at the finished revision, so this record comes after the last deletion. It needs no sync:
         // it can't survive a crash without the batches before it.
@@ -281,7 +283,7 @@ impl<E: Extension> Store<E> {
             if engine.sizes()?.total > logical_bytes.saturating_mul(MAX_DISK_PERCENT) / 100 {
                 engine.reclaim(Family::History, Some(&ChangeId::from(target).to_bytes()))?;
             } else {
-                // The engine rewrites only the files for which it pays, once it has the deletions on disk.
+                // The engine rewrites only the files with enough garbage, once it has the deletions on disk.
                 engine.flush()?;
             }
         }
@@ -407,7 +409,7 @@ mod tests {
 
     #[test]
     fn reclaiming_yields_only_while_it_is_well_ahead_of_writes() {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = Store::open(MemoryEngine::default(), Default::default()).unwrap();
         let put =
             |times| (0..times).for_each(|_| drop(store.put(PutRequest { key: "k".into(), ..Default::default() })));
         let yields = || store.compactor.lock().pace.unwrap().yields(store.history_cost());
@@ -425,9 +427,9 @@ mod tests {
             CompactionStep::Worked { lead, .. } => lead,
             step => panic!("{step:?}"),
         };
-        assert_eq!(lead(), Lead::Behind);
+        assert_eq!(lead(), CompactionLead::Behind);
         store.compact(store.view().revision()).unwrap();
-        assert!(matches!(lead(), Lead::Overtaken { revisions: 10..=11 }));
+        assert!(matches!(lead(), CompactionLead::Overtaken { revisions: 10..=11 }));
         store.finish_compactions().unwrap();
         assert!(store.compactor.lock().pace.is_none(), "writes between two compactions don't count");
     }

@@ -28,9 +28,8 @@ use crate::key_index::KeyIndex;
 use crate::read::state::{Epoch, PublishedState};
 use crate::store::compaction::Compactor;
 use crate::store::index_checkpoint::{LastCheckpoint, replay_cost};
-use crate::{
-    Commit, Error, Extension, Group, LeftOut, Observer, Options, Published, Responses, View, check, failpoints, meta,
-};
+use crate::store::observer::LargeDeleteKeys;
+use crate::{Commit, Error, Extension, Group, Observer, Options, Published, Responses, View, check, failpoints, meta};
 
 /// Room for the record of the progress in a batch, in bytes.
 const PROGRESS_BYTES: usize = 96;
@@ -86,15 +85,23 @@ impl Writer {
 }
 
 /// Notifies the observers when dropped, on every exit path, that the responses to a group were returned
-/// ([`Observer::answered`]).
+/// ([`Observer::responded`]). A caller of [`Store::write`] with urgent responses takes it first, so that observers
+/// postpone less urgent work until then.
 #[must_use = "observers are notified when this is dropped"]
-pub struct AnswerGuard<'a>(&'a Mutex<Arc<[Weak<dyn Observer>]>>);
+pub struct ResponseGuard<'a>(&'a Mutex<Arc<[Weak<dyn Observer>]>>);
 
-impl Drop for AnswerGuard<'_> {
+impl ResponseGuard<'_> {
+    /// Creates a guard for the next group of a store.
+    pub fn new<E>(store: &Store<E>) -> ResponseGuard<'_> {
+        ResponseGuard(&store.observers)
+    }
+}
+
+impl Drop for ResponseGuard<'_> {
     fn drop(&mut self) {
         // Release the lock before calling observers, so that the next group need not wait.
         let observers = self.0.lock().clone();
-        observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.answered());
+        observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.responded());
     }
 }
 
@@ -231,9 +238,9 @@ impl<E: Extension> Store<E> {
     /// for durability), published together. Returns what `evaluate` returned.
     ///
     /// ```
-    /// use stentor_mvcc::{LogPosition, Responses, Store, engine::memory};
+    /// use stentor_mvcc::{LogPosition, Responses, Store, engine::memory::MemoryEngine};
     /// use stentor_proto::etcdserverpb::PutRequest;
-    /// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+    /// # let store = Store::open(MemoryEngine::default(), Default::default())?;
     /// // Apply the fifth entry of a log.
     /// store.write(|group| {
     ///     group.begin(1_700_000_000_000, Responses::Awaited);
@@ -249,13 +256,6 @@ impl<E: Extension> Store<E> {
     /// Returns the error of `evaluate`, or an error of the storage engine. The group then has no visible effect.
     pub fn write<T>(&self, evaluate: impl FnOnce(&mut Group<'_, E>) -> Result<T, Error>) -> Result<T, Error> {
         self.write_locked(&mut self.writer(), evaluate)
-    }
-
-    /// Returns a guard that the caller drops after it has returned the responses to the next group. Callers of
-    /// [`Store::write`] with urgent responses should take it first, so that observers postpone less urgent work until
-    /// then.
-    pub fn answer_guard(&self) -> AnswerGuard<'_> {
-        AnswerGuard(&self.observers)
     }
 
     /// Locks the writer. Uses the standard library's lock, which sleeps: a lock that spins and yields first can wait
@@ -363,14 +363,14 @@ impl<E: Extension> Store<E> {
         // Notify after publishing: a watcher that learns of a revision reads it from the store's current view. The
         // writer is still locked, which keeps the commits in order.
         if revision != base.revision || compacting {
-            let left_out = group.large_deletes.into_iter().map(|delete| LeftOut(delete.keys)).collect();
+            let large_deletes = group.large_deletes.into_iter().map(|delete| LargeDeleteKeys(delete.keys)).collect();
             self.notify(&Commit {
                 records: records.into(),
                 revision,
                 compacted,
                 floor: group.floor,
                 is_replacement: false,
-                left_out,
+                large_deletes,
             });
         }
     }
@@ -429,7 +429,7 @@ impl<E: Extension> Store<E> {
     /// # Errors
     /// Returns the errors of [`Store::open`]. The store remains unchanged.
     pub fn replace(&self, engine: Arc<dyn Engine>) -> Result<(), Error> {
-        let _answering = self.answer_guard();
+        let _responding = ResponseGuard::new(self);
         // Load before taking the locks: this is slow, and the only step that can fail.
         let opened = open::load::<E>(engine, self.options.cache_bytes, &|| false)?;
         let mut compactor = self.compactor.lock();
@@ -446,7 +446,7 @@ impl<E: Extension> Store<E> {
             compacted: view.compacted(),
             floor: view.state().discarded.floor,
             is_replacement: true,
-            left_out: Vec::new(),
+            large_deletes: Vec::new(),
         };
         // Damage of the old content no longer matters.
         view.state().engine.damage().set_listener(self.engine().damage().set_listener(None));
@@ -470,7 +470,7 @@ impl Store {
         let own = Arc::new(SingleWrite { evaluate, response: OnceLock::new(), committed: OnceLock::new() });
         self.queue.lock().push(own.clone());
         // Declared before the lock, so that observers do their less urgent work after it is released.
-        let _answering = self.answer_guard();
+        let _responding = ResponseGuard::new(self);
         // The thread that gets the lock writes for all waiting ones.
         let mut writer = self.writer();
         if own.committed.get().is_none() {
@@ -523,7 +523,7 @@ impl Store {
     /// # Errors
     /// Fails if the revision is above the newest one or was already compacted, or if the storage engine fails.
     pub fn compact(&self, revision: Revision) -> Result<Revision, Error> {
-        self.execute(move |group| group.compact(revision.get()))
+        self.execute(move |group| group.compact(revision))
     }
 }
 

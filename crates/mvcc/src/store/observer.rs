@@ -21,24 +21,24 @@ pub struct Commit {
     /// True if the content of the store was replaced. The changes since the previous commit are then only in history.
     pub is_replacement: bool,
     /// Deletes that were [too large](crate::Options::tombstone_bytes) to keep their tombstones in memory. `records` lacks
-    /// those, so they are only in history.
-    pub left_out: Vec<LeftOut>,
+    /// those, so unless this is empty, an observer has to read the changes from [history](crate::View::history).
+    pub large_deletes: Vec<LargeDeleteKeys>,
 }
 
-/// A delete whose tombstones a [`Commit`] lacks. It keeps an old version of the key index in memory.
+/// The keys of a delete whose tombstones a [`Commit`] lacks. Keeps an old version of the key index in memory.
 #[derive(Clone)]
-pub struct LeftOut(pub(crate) DeletedKeys);
+pub struct LargeDeleteKeys(pub(crate) DeletedKeys);
 
-impl LeftOut {
+impl LargeDeleteKeys {
     /// Iterates over the deleted keys in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.0.iter()
     }
 }
 
-impl fmt::Debug for LeftOut {
+impl fmt::Debug for LargeDeleteKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeftOut").finish_non_exhaustive()
+        f.debug_struct("LargeDeleteKeys").finish_non_exhaustive()
     }
 }
 
@@ -47,7 +47,7 @@ impl fmt::Debug for LeftOut {
 /// ```
 /// use std::sync::Arc;
 /// use std::sync::atomic::{AtomicUsize, Ordering};
-/// use stentor_mvcc::{Commit, Observer, Store, engine::memory};
+/// use stentor_mvcc::{Commit, Observer, Store, engine::memory::MemoryEngine};
 /// use stentor_proto::etcdserverpb::PutRequest;
 ///
 /// #[derive(Default)]
@@ -57,7 +57,7 @@ impl fmt::Debug for LeftOut {
 ///         self.0.fetch_add(commit.records.len(), Ordering::Relaxed);
 ///     }
 /// }
-/// # let store = Store::open(memory::MemoryEngine::open(&memory::Disk::new())?, Default::default())?;
+/// # let store = Store::open(MemoryEngine::default(), Default::default())?;
 /// let counter = Arc::new(Counter::default());
 /// store.observe(&counter);
 /// store.put(PutRequest { key: "k".into(), ..Default::default() })?;
@@ -70,5 +70,5 @@ pub trait Observer: Send + Sync {
 
     /// Called on the writing thread after the results of a group were returned to their callers. Suitable for less
     /// urgent work, such as waking other tasks. May be called without a commit.
-    fn answered(&self) {}
+    fn responded(&self) {}
 }

@@ -16,7 +16,7 @@ pub struct Options {
     /// Maximum size in bytes of the cache for key-value pairs that are read repeatedly. Default: 64 MiB.
     pub cache_bytes: usize,
     /// Approximate memory in bytes for the tombstones of a group. Those of larger deletes go straight to the engine,
-    /// and observers get a [partial](crate::Commit::left_out) commit. Default: 8 MiB, about 50,000 short keys.
+    /// and observers get a [partial](crate::Commit::large_deletes) commit. Default: 8 MiB, about 50,000 short keys.
     pub tombstone_bytes: usize,
     /// Maximum size in bytes of the summary of compacted deletes. Beyond it, neighbouring keys are merged, and
     /// [`View::coverage`](crate::View::coverage) becomes less precise. Default: 4 MiB, about 75,000 keys of 40 bytes.

@@ -97,7 +97,7 @@ impl Source<'_> {
     /// The outer error is one that a rebuild from all of history would meet too.
     fn continue_checkpoint(&self, checkpoint: Checkpoint) -> Result<Result<Rebuilt, Unusable>, Error> {
         let Sorted { mut runs, sum, cost } = self.sort(Some(checkpoint.revision))?;
-        // Only a checkpoint of this very history leads to its sum.
+        // The sums match only if the checkpoint was taken from this history.
         if checkpoint.history_sum.wrapping_add(sum) != self.sums.history {
             return Ok(Err(Unusable::Foreign));
         }

@@ -1,4 +1,4 @@
-//! Estimates the [work] of applying a write, before it is proposed.
+//! Estimates the work of applying a write, before it is proposed.
 
 use prost::Message;
 use stentor_proto::KeyInterval;
@@ -17,64 +17,60 @@ const UNREAD_BYTES: usize = 1 << 20;
 /// before it is applied. Deletes need no minimum: a key is deleted only once, and its put was as much work.
 const UNCERTAIN: u64 = 32 << 10;
 
-impl View {
-    /// Estimates the [work] of applying a put.
-    pub fn put_work(&self, put: &PutRequest) -> u64 {
-        let kept = put.ignore_value.then(|| self.bytes_of(&KeyInterval::key(put.key.clone())) as u64);
-        CHANGE + (put.key.len() + put.value.len()) as u64 + kept.map_or(0, |bytes| bytes.max(UNCERTAIN))
-    }
+/// Estimates the work of applying a put.
+pub fn of_put(view: &View, put: &PutRequest) -> u64 {
+    let kept = put.ignore_value.then(|| bytes_of(view, &KeyInterval::key(put.key.clone())) as u64);
+    CHANGE + (put.key.len() + put.value.len()) as u64 + kept.map_or(0, |bytes| bytes.max(UNCERTAIN))
+}
 
-    /// Estimates the [work] of applying a delete.
-    pub fn delete_work(&self, delete: &DeleteRangeRequest) -> u64 {
-        let keys = match delete.range_end.is_empty() {
-            true => 1,
-            false => self.count(&KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone())),
-        };
-        LOOKUP + delete.encoded_len() as u64 + keys * CHANGE
-    }
+/// Estimates the work of applying a delete.
+pub fn of_delete(view: &View, delete: &DeleteRangeRequest) -> u64 {
+    let keys = match delete.range_end.is_empty() {
+        true => 1,
+        false => view.count(&KeyInterval::from_wire(delete.key.clone(), delete.range_end.clone())),
+    };
+    LOOKUP + delete.encoded_len() as u64 + keys * CHANGE
+}
 
-    /// Estimates the [work] of applying a transaction, if all compares scan their whole range and the more
-    /// expensive branch runs. Ranges cost little, since their pairs are [read later](crate::Deferred).
-    pub fn txn_work(&self, txn: &TxnRequest) -> u64 {
-        let branch = |ops: &[RequestOp]| ops.iter().map(|op| self.operation_work(op)).fold(0, u64::saturating_add);
-        let operations = branch(&txn.success).max(branch(&txn.failure));
-        txn.compare.iter().map(|compare| self.compare_work(compare)).fold(operations, u64::saturating_add)
-    }
+/// Estimates the work of applying a transaction, if all compares scan their whole range and the more
+/// expensive branch runs. Ranges cost little, since their pairs are [read later](crate::Deferred).
+pub fn of_txn(view: &View, txn: &TxnRequest) -> u64 {
+    let branch = |ops: &[RequestOp]| ops.iter().map(|op| of_operation(view, op)).fold(0, u64::saturating_add);
+    let operations = branch(&txn.success).max(branch(&txn.failure));
+    txn.compare.iter().map(|compare| of_compare(view, compare)).fold(operations, u64::saturating_add)
+}
 
-    fn operation_work(&self, op: &RequestOp) -> u64 {
-        match &op.request {
-            Some(Request::RequestPut(put)) => self.put_work(put),
-            Some(Request::RequestDeleteRange(delete)) => self.delete_work(delete),
-            Some(Request::RequestRange(range)) => LOOKUP + range.encoded_len() as u64,
-            Some(Request::RequestTxn(nested)) => self.txn_work(nested).saturating_add(LOOKUP),
-            None => 0,
-        }
+fn of_operation(view: &View, op: &RequestOp) -> u64 {
+    match &op.request {
+        Some(Request::RequestPut(put)) => of_put(view, put),
+        Some(Request::RequestDeleteRange(delete)) => of_delete(view, delete),
+        Some(Request::RequestRange(range)) => LOOKUP + range.encoded_len() as u64,
+        Some(Request::RequestTxn(nested)) => of_txn(view, nested).saturating_add(LOOKUP),
+        None => 0,
     }
+}
 
-    fn compare_work(&self, compare: &Compare) -> u64 {
-        let range = || KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone());
-        let per_key = if compare.target() == CompareTarget::Lease { 4 * KEY } else { KEY };
-        let keys = match compare.target() {
-            CompareTarget::Value => {
-                UNCERTAIN.max(self.count(&range()) * RECORD + work::of_bytes(self.bytes_of(&range())))
-            }
-            _ if compare.range_end.is_empty() => per_key,
-            _ => UNCERTAIN.max(self.count(&range()) * per_key),
-        };
-        LOOKUP + compare.encoded_len() as u64 + keys
-    }
+fn of_compare(view: &View, compare: &Compare) -> u64 {
+    let range = || KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone());
+    let per_key = if compare.target() == CompareTarget::Lease { 4 * KEY } else { KEY };
+    let keys = match compare.target() {
+        CompareTarget::Value => UNCERTAIN.max(view.count(&range()) * RECORD + work::of_bytes(bytes_of(view, &range()))),
+        _ if compare.range_end.is_empty() => per_key,
+        _ => UNCERTAIN.max(view.count(&range()) * per_key),
+    };
+    LOOKUP + compare.encoded_len() as u64 + keys
+}
 
-    /// Returns the size of the pairs in a range. The index doesn't know it, so they are read.
-    fn bytes_of(&self, range: &KeyInterval) -> usize {
-        let mut unread = self.count(range) as usize;
-        let mut bytes = 0;
-        for (_, found) in self.index().range(range, self.revision()).take_while(|_| work::allows(0)) {
-            work::add(LOOKUP);
-            // The write itself will report a pair that can't be read.
-            let Ok(record) = self.state().record(found.change) else { break };
-            bytes += record.encoded_pair().len();
-            unread -= 1;
-        }
-        unread.saturating_mul(UNREAD_BYTES).saturating_add(bytes)
+/// Returns the size of the pairs in a range. The index doesn't know it, so they are read.
+fn bytes_of(view: &View, range: &KeyInterval) -> usize {
+    let mut unread = view.count(range) as usize;
+    let mut bytes = 0;
+    for (_, found) in view.index().range(range, view.revision()).take_while(|_| work::allows(0)) {
+        work::add(LOOKUP);
+        // The write itself will report a pair that can't be read.
+        let Ok(record) = view.state().record(found.change) else { break };
+        bytes += record.encoded_pair().len();
+        unread -= 1;
     }
+    unread.saturating_mul(UNREAD_BYTES).saturating_add(bytes)
 }

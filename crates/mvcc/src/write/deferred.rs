@@ -11,9 +11,9 @@ use prost::Message;
 use stentor_proto::etcdserverpb::{DeleteRangeResponse, PutResponse, ResponseHeader, TxnResponse, response_op};
 
 use self::sealed::{Outline, Response};
+use crate::Error;
 use crate::read::cursor::Cursor;
-use crate::read::encoder::Step;
-use crate::{Encoder, Error};
+use crate::read::encoder::{Encoder, Step};
 
 /// The response to a put, a delete or a transaction, without the key-value pairs that are read for the response alone:
 /// ranges in transactions and previous pairs.
@@ -76,18 +76,20 @@ impl<R: Response> Deferred<R> {
         if self.reads.is_none() {
             return Ok(self.response);
         }
-        let bytes = self.encode(&ResponseHeader::default()).into_vec()?;
+        let bytes = Encoder::deferred(self, &ResponseHeader::default()).into_vec()?;
         R::decode(&bytes[..]).map_err(|error| Error::bug(format!("a response can't be decoded again: {error}")))
     }
+}
 
-    /// Prepares to encode the complete response. Its header is `header` with the response's revision.
-    pub fn encode(mut self, header: &ResponseHeader) -> Encoder {
-        if let Some(own) = self.response.header() {
+impl Encoder {
+    /// Prepares to encode the complete response to a write. Its header is `header` with the response's revision.
+    pub fn deferred(mut deferred: Deferred<impl Response>, header: &ResponseHeader) -> Encoder {
+        if let Some(own) = deferred.response.header() {
             *own = ResponseHeader { revision: own.revision, ..*header };
         }
-        let reads = self.reads.map(Arc::unwrap_or_clone).unwrap_or_default();
+        let reads = deferred.reads.map(Arc::unwrap_or_clone).unwrap_or_default();
         let mut outline = Outline { encoder: Encoder::default(), reads: reads.into_iter().peekable(), operation: 0 };
-        self.response.add_to(&mut outline);
+        deferred.response.add_to(&mut outline);
         outline.encoder
     }
 }

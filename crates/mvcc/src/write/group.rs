@@ -24,7 +24,7 @@ use crate::key_index::{Generation, IndexView, KeyIndex};
 use crate::read::cursor::{Cursor, Field};
 use crate::read::source::Source;
 use crate::read::state::PublishedState;
-use crate::txn::{self, ChosenBranch, revision_header};
+use crate::write::txn::{self, ChosenBranch, revision_header};
 use crate::{
     Attachments, ChangeId, ChangeKind, Deferred, Error, Extension, LeaseId, LogPosition, Record, View, meta, work,
 };
@@ -286,11 +286,13 @@ impl<E: Extension> Group<'_, E> {
     /// # Errors
     /// Returns `Compacted` if this or a later revision was compacted already, and `FutureRev` if the store has not
     /// reached the revision.
-    pub fn compact(&mut self, revision: i64) -> Result<Revision, Error> {
-        if revision <= self.compacted.map_or(-1, Revision::get) {
+    pub fn compact(&mut self, revision: Revision) -> Result<Revision, Error> {
+        if self.compacted.is_some_and(|compacted| revision <= compacted) {
             return Err(EtcdError::Compacted.into());
         }
-        let revision = Revision::new(revision).filter(|r| *r <= self.revision).ok_or(EtcdError::FutureRev)?;
+        if revision > self.revision {
+            return Err(EtcdError::FutureRev.into());
+        }
         self.compacted = Some(revision);
         Ok(self.revision)
     }
@@ -381,7 +383,7 @@ impl<E: Extension> Group<'_, E> {
         Ok(responses)
     }
 
-    /// Records the read of a range, which was checked before, and returns what is known of its answer.
+    /// Records the read of a range, which was checked before, and returns what is known of its response.
     fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, Error> {
         self.defer_range(Field::Kvs, range)?;
         Ok(RangeResponse { header: Some(revision_header(self.current())), ..RangeResponse::default() })

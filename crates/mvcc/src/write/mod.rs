@@ -1,7 +1,7 @@
 //! Writes: validates requests, and evaluates them in groups. The store commits the result.
 
 pub mod check;
-mod cost;
+pub mod cost;
 pub(crate) mod deferred;
 pub(crate) mod group;
 pub(crate) mod large_delete;

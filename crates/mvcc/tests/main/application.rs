@@ -63,7 +63,7 @@ pub(crate) struct Entry {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum Applied {
     Put(Deferred<PutResponse>),
     DeleteRange(Deferred<DeleteRangeResponse>),
     Txn(Deferred<TxnResponse>),
@@ -73,9 +73,9 @@ pub(crate) enum Answer {
     Revoke((Revision, u64)),
 }
 
-pub(crate) type Outcome = Result<Answer, EtcdError>;
+pub(crate) type Outcome = Result<Applied, EtcdError>;
 
-/// Applies entries as the next group of the log. The reads for their answers are still outstanding.
+/// Applies entries as the next group of the log. The reads for their responses are still outstanding.
 pub(crate) fn apply(store: &Store, entries: &[Entry]) -> Result<Vec<Outcome>, Error> {
     store.write(|group| {
         group.applied = LogPosition { term: 1, index: group.applied.index + entries.len() as u64 };
@@ -87,33 +87,35 @@ pub(crate) fn apply(store: &Store, entries: &[Entry]) -> Result<Vec<Outcome>, Er
     })
 }
 
-fn evaluate(group: &mut Group<'_, Leases>, entry: &Entry) -> Result<Answer, Error> {
+fn evaluate(group: &mut Group<'_, Leases>, entry: &Entry) -> Result<Applied, Error> {
     group.begin(entry.time_unix_ms, stentor_mvcc::Responses::Awaited);
     match &entry.op {
-        Op::Put(request) => group.put(request).map(Answer::Put),
-        Op::DeleteRange(request) => group.delete_range(request).map(Answer::DeleteRange),
-        Op::Txn(request) => group.txn(request).map(Answer::Txn),
-        Op::Compact(revision) => group.compact(*revision).map(Answer::Compact),
+        Op::Put(request) => group.put(request).map(Applied::Put),
+        Op::DeleteRange(request) => group.delete_range(request).map(Applied::DeleteRange),
+        Op::Txn(request) => group.txn(request).map(Applied::Txn),
+        Op::Compact(revision) => {
+            group.compact(Revision::new(*revision).ok_or(EtcdError::Compacted)?).map(Applied::Compact)
+        }
         Op::Grant(id) => {
             group.extension.0.insert(*id);
             group.put_record(lease_key(*id), "");
-            Ok(Answer::Grant)
+            Ok(Applied::Grant)
         }
         Op::Revoke(id) => {
             group.extension.0.remove(id);
             group.delete_record(lease_key(*id));
-            group.delete_attached(LeaseId::new(*id).unwrap()).map(Answer::Revoke)
+            group.delete_attached(LeaseId::new(*id).unwrap()).map(Applied::Revoke)
         }
     }
 }
 
-/// Completes the answers.
+/// Completes the responses.
 pub(crate) fn read(outcomes: Vec<Outcome>) -> Result<Vec<Outcome>, Error> {
     let read = |outcome| {
         Ok(match outcome {
-            Ok(Answer::Put(response)) => Ok(Answer::Put(response.read()?.into())),
-            Ok(Answer::DeleteRange(response)) => Ok(Answer::DeleteRange(response.read()?.into())),
-            Ok(Answer::Txn(response)) => Ok(Answer::Txn(response.read()?.into())),
+            Ok(Applied::Put(response)) => Ok(Applied::Put(response.read()?.into())),
+            Ok(Applied::DeleteRange(response)) => Ok(Applied::DeleteRange(response.read()?.into())),
+            Ok(Applied::Txn(response)) => Ok(Applied::Txn(response.read()?.into())),
             complete => complete,
         })
     };

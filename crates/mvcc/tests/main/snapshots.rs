@@ -9,13 +9,13 @@ use stentor_harness::settings;
 use stentor_mvcc::engine::Family;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::snapshot::{RestoreError, RestoreOptions, Restored, Trailer, restore};
-use stentor_mvcc::{ChangeId, LogPosition, Options, Store};
+use stentor_mvcc::{ChangeId, Hashed, LogPosition, Options, Store};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use stentor_proto::snapshot::{HeaderError, read_header};
 use stentor_proto::{EtcdError, Revision};
 
 fn engine() -> MemoryEngine {
-    MemoryEngine::open(&Disk::new()).unwrap()
+    MemoryEngine::default()
 }
 
 /// Creates a store with every kind of data and several frames of history.
@@ -72,10 +72,11 @@ fn restored_snapshots_equal_the_original() {
     assert_eq!((head.created_unix_ms, &head.server_version[..]), (1_700_000_000_000, "9.8.7"));
 
     let (copy, restored) = restored(&with_trailer(snapshot), &TRAILER).unwrap();
-    assert_eq!((restored.revision, &restored.header), (43, &head));
+    assert_eq!((restored.revision.get(), &restored.header), (43, &head));
     let (ours, theirs) = (store.view(), copy.view());
     for revision in 20..=43 {
-        assert_eq!(ours.hash_history(revision).unwrap(), theirs.hash_history(revision).unwrap(), "at {revision}");
+        let hashed = Hashed::History(Revision::new(revision));
+        assert_eq!(ours.hash(hashed).unwrap(), theirs.hash(hashed).unwrap(), "at {revision}");
     }
     assert_eq!(ours.applied(), theirs.applied());
     drop((ours, theirs));
@@ -112,7 +113,7 @@ fn snapshots_do_not_fall_silent_in_compacted_history() {
     assert!(remaining.len() > 3 && remaining.is_sorted_by(|a, b| a > b) && remaining.ends_with(&[0]), "{remaining:?}");
     assert_eq!(bytes.len(), 512);
     let (copy, _) = restored(&bytes, &RestoreOptions::default()).unwrap();
-    assert_eq!(copy.view().hash_history(0).unwrap(), store.view().hash_history(0).unwrap());
+    assert_eq!(copy.view().hash(Hashed::History(None)).unwrap(), store.view().hash(Hashed::History(None)).unwrap());
 }
 
 #[test]
@@ -248,7 +249,7 @@ fn restores_can_skip_revisions_and_mark_them_compacted() {
         ..RestoreOptions::default()
     };
     let (store, done) = restored(&snapshot, &bump).unwrap();
-    assert_eq!((done.revision, store.view().revision().get()), (1043, 1043));
+    assert_eq!((done.revision.get(), store.view().revision().get()), (1043, 1043));
     assert_eq!(store.view().compacted().map(Revision::get), Some(1043));
     assert_eq!(store.view().applied(), applied);
     let at = |revision| {

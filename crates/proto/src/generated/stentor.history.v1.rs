@@ -593,7 +593,7 @@ pub mod history_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns the keys that contain a text, or whose value does, in key order. Skips what the caller may not read. A page
-        /// examines at most 100,000 keys or 64 MiB, so a search is cancelled by not asking for the next one.
+        /// examines at most 100,000 keys or 64 MiB, so a client cancels a search by not requesting the next page.
         pub async fn search(
             &mut self,
             request: impl tonic::IntoRequest<super::SearchRequest>,
@@ -665,7 +665,7 @@ pub mod history_server {
             request: tonic::Request<super::BrowseRequest>,
         ) -> std::result::Result<tonic::Response<super::BrowseResponse>, tonic::Status>;
         /// Returns the keys that contain a text, or whose value does, in key order. Skips what the caller may not read. A page
-        /// examines at most 100,000 keys or 64 MiB, so a search is cancelled by not asking for the next one.
+        /// examines at most 100,000 keys or 64 MiB, so a client cancels a search by not requesting the next page.
         async fn search(
             &self,
             request: tonic::Request<super::SearchRequest>,

@@ -508,22 +508,22 @@ pub struct MemberProgress {
     pub is_leader: bool,
     #[prost(bool, tag = "4")]
     pub is_learner: bool,
-    /// it has answered the member that responds
+    /// the member that serves this call has reached it
     #[prost(bool, tag = "5")]
     pub reachable: bool,
     /// number of committed log entries that it doesn't have; 0 if that is unknown
     #[prost(uint64, tag = "6")]
     pub lag_entries: u64,
-    /// the leader hasn't answered, so lag_entries says nothing
+    /// the leader hasn't responded, so lag_entries is meaningless
     #[prost(bool, tag = "7")]
     pub lag_unknown: bool,
     #[prost(string, repeated, tag = "8")]
     pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// missing unless they were requested and the member has answered
+    /// missing unless they were requested and the member has responded
     #[prost(message, optional, tag = "9")]
     pub details: ::core::option::Option<MemberDetails>,
 }
-/// What a member says about itself.
+/// Details that a member reports about itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberDetails {
     /// version of Stentor
@@ -540,7 +540,7 @@ pub struct MemberDetails {
     /// size of the file system of its data directory; 0 if unknown
     #[prost(uint64, tag = "5")]
     pub disk_bytes: u64,
-    /// free space of that file system; says nothing if disk_bytes is 0
+    /// free space of that file system; meaningless if disk_bytes is 0
     #[prost(uint64, tag = "6")]
     pub disk_free_bytes: u64,
     /// why the member can't write; empty if it can
@@ -601,7 +601,7 @@ pub struct DiagnosticsResponse {
     /// where the member's log is, without a password; empty for a member that uses Raft
     #[prost(string, tag = "18")]
     pub journal: ::prost::alloc::string::String,
-    /// what slows the database of the journal down; empty if nothing is known to
+    /// why the journal's database is slow; empty if no cause is known
     #[prost(string, tag = "19")]
     pub journal_warning: ::prost::alloc::string::String,
     /// folders with writes that the cluster has continued without
@@ -668,7 +668,7 @@ pub struct Lease {
     /// as granted
     #[prost(int64, tag = "2")]
     pub ttl_seconds: i64,
-    /// 0 if it has expired, and -1 if this is unknown, because the leader hasn't answered
+    /// 0 if it has expired, and -1 if this is unknown, because the leader hasn't responded
     #[prost(int64, tag = "3")]
     pub remaining_ms: i64,
     /// number of its keys
@@ -720,7 +720,7 @@ pub struct Queue {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescentRequest {
-    /// the cluster that the question is meant for; a proxy may pass it to another one
+    /// the cluster that the request is meant for; a proxy may pass it to another one
     #[prost(fixed64, tag = "1")]
     pub cluster_id: u64,
     /// ids of the clusters from which it may descend
@@ -729,7 +729,7 @@ pub struct DescentRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescentResponse {
-    /// this is that cluster, and one or more restores lead to it from one of the ancestors
+    /// true if this is that cluster, and it descends from one of the ancestors by one or more restores
     #[prost(bool, tag = "1")]
     pub descends: bool,
 }

@@ -51,7 +51,7 @@ pub mod status_response {
         Starting = 0,
         Relaying = 1,
         Disconnected = 2,
-        /// the copy is being compared with the source, which answers linearizable reads meanwhile
+        /// the copy is being compared with the source, which serves linearizable reads meanwhile
         Verifying = 3,
     }
     impl State {

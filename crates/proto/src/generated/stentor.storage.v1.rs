@@ -77,13 +77,13 @@ pub struct JournalCursor {
     /// size of all rows so far
     #[prost(uint64, tag = "5")]
     pub bytes: u64,
-    /// the last row that had more than the members' bookkeeping
+    /// the last row with entries other than the members' own bookkeeping
     #[prost(uint64, tag = "6")]
     pub observable_position: u64,
     #[prost(fixed64, tag = "7")]
     pub observable_checksum: u64,
 }
-/// Begins a lineage. It has no effect if the store has another one than `parent`, unless it is a fork.
+/// Begins a lineage. Unless it is a fork, it has no effect if the store's lineage is not `parent`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginLineage {
     /// random, and never 0
@@ -116,13 +116,13 @@ pub struct LineageRecord {
     #[prost(bool, tag = "4")]
     pub needs_bump: bool,
 }
-/// The clusters through whose backups a store has come, oldest first.
+/// The clusters from whose backups a store descends, oldest first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ancestors {
     #[prost(fixed64, repeated, tag = "1")]
     pub cluster_ids: ::prost::alloc::vec::Vec<u64>,
 }
-/// Says that a member must leave its cluster and begin a lineage of its own before it serves. It is not replicated.
+/// Records that a member must leave its cluster and begin a lineage of its own before it serves. It is not replicated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForkRecord {
     /// id of that lineage; chosen anew at each start
@@ -266,9 +266,9 @@ pub struct MemberRecord {
     /// highest cluster version that the member supports; 0 until it has started
     #[prost(uint32, tag = "6")]
     pub version: u32,
-    /// a committed entry that the member had on its disk when it last published; with less, it has lost data
+    /// a committed entry that the member had on its disk when it last published; a shorter log has lost data
     #[prost(uint64, tag = "12")]
-    pub held_index: u64,
+    pub durable_index: u64,
 }
 /// Membership change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -301,7 +301,7 @@ pub mod member_change {
         /// changes only the peer URLs
         #[prost(message, tag = "4")]
         UpdatePeerUrls(super::MemberRecord),
-        /// changes only the name, the client URLs, the version and `held_index`, which a member publishes about itself
+        /// changes only the name, the client URLs, the version and `durable_index`, which a member publishes about itself
         #[prost(message, tag = "5")]
         Publish(super::MemberRecord),
         /// on a journal: adds a running member, unless it is listed already
@@ -337,11 +337,11 @@ pub struct Identity {
     /// set if the member has lost its earlier data
     #[prost(message, optional, tag = "12")]
     pub repair: ::core::option::Option<Repair>,
-    /// if the store is the cache of a journal: the generation of that; otherwise 0
+    /// if the store is the cache of a journal: the generation of that journal; otherwise 0
     #[prost(uint64, tag = "13")]
     pub journal_generation: u64,
 }
-/// The return of a member without its data.
+/// Records that a member has rejoined its cluster after losing data.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Repair {
     /// the member doesn't vote before its log has this entry

@@ -106,17 +106,17 @@ pub enum Learner {
 /// Rule by which a relay handles a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handling {
-    /// Answered locally: the method is about this process, or public.
+    /// Served locally: the method is about this process, or public.
     Local,
-    /// Answered locally if the caller is an administrator of the source.
+    /// Served locally if the caller is an administrator of the source.
     Administration,
-    /// A range, answered from the local store.
+    /// A range, served from the local store.
     Range,
-    /// A transaction: answered from the local store if it only reads, and forwarded otherwise.
+    /// A transaction: served from the local store if it only reads, and forwarded otherwise.
     Transaction,
     /// Watches, served from the local store.
     Watch,
-    /// Forwarded. The answer is held back until local reads see the write.
+    /// Forwarded. The response is held back until local reads see the write.
     Write,
     /// A write that waits for other clients.
     WaitingWrite,
@@ -128,7 +128,7 @@ pub enum Handling {
     Refused,
     /// Forwarded if it lists alarms, and refused if it changes them.
     Alarm,
-    /// Answered with the relay alone, so that clients which take their endpoints from the list stay.
+    /// Lists only the relay, so that clients which take their endpoints from the list keep using it.
     MemberList,
     /// Forwarded after the copy was compared with the source, so that the source's hash stands for both.
     Hash,
@@ -136,7 +136,7 @@ pub enum Handling {
     AccountChange,
     /// Forwarded: one request with an endless stream of responses.
     ForwardStream,
-    /// Forwarded on the connection for large answers.
+    /// Forwarded on the connection for large responses.
     ForwardLarge,
     /// Forwarded on the connection for lease renewals.
     ForwardRenewals,

@@ -37,7 +37,7 @@ pub(super) struct EnumId(usize);
 pub struct Method {
     /// The request.
     pub input: MessageId,
-    /// The answer.
+    /// The response.
     pub output: MessageId,
     /// True if the client sends any number of messages.
     pub client_streams: bool,

@@ -6,7 +6,7 @@ use prost::encoding::{WireType, decode_varint};
 
 use crate::json::schema::{Field, Kind, Message, MessageId};
 
-/// White space after commas. etcd writes single answers and streams differently.
+/// White space after commas. etcd writes single responses and streams differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
     /// One space.

@@ -86,17 +86,17 @@ impl OpResult {
 
 impl Namespace {
     /// Converts the response to a deletion.
-    pub fn deleted(&self, answer: DeleteRangeResponse) -> Deleted {
+    pub fn deleted(&self, response: DeleteRangeResponse) -> Deleted {
         Deleted {
-            count: u64::try_from(answer.deleted).unwrap_or(0),
-            revision: revision(answer.header.unwrap_or_default().revision),
-            prev: self.pairs(answer.prev_kvs),
+            count: u64::try_from(response.deleted).unwrap_or(0),
+            revision: revision(response.header.unwrap_or_default().revision),
+            prev: self.pairs(response.prev_kvs),
         }
     }
 
     /// Converts the response to a transaction. Returns `None` if it doesn't match the request.
-    pub fn outcome(&self, txn: &Nested, answer: TxnResponse) -> Option<TxnOutcome> {
-        let TxnResponse { header, succeeded, responses } = answer;
+    pub fn outcome(&self, txn: &Nested, response: TxnResponse) -> Option<TxnOutcome> {
+        let TxnResponse { header, succeeded, responses } = response;
         let branch = if succeeded { &txn.then } else { &txn.or_else };
         let mut responses = responses.into_iter();
         let results =
@@ -140,8 +140,8 @@ impl Namespace {
                 OpResult::Delete { count, prev }
             }
             // Only the outermost header has the revision.
-            (Kind::Nested(nested), Response::ResponseTxn(answer)) => {
-                OpResult::Txn(self.outcome(nested, TxnResponse { header, ..answer })?)
+            (Kind::Nested(nested), Response::ResponseTxn(response)) => {
+                OpResult::Txn(self.outcome(nested, TxnResponse { header, ..response })?)
             }
             _ => return None,
         })

@@ -1,14 +1,32 @@
 //! Settings of the audit log: the `--audit-log` flags.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::error::{ConfigError, usage};
 use super::values::{Values, list};
-use super::{AuditConfig, log_rotation};
-use crate::audit::unescape;
+use super::{LogRotation, log_rotation};
 
 /// Long enough that a disk which is merely slow loses no records.
 const STUCK_TIME: Duration = Duration::from_secs(10);
+
+/// Settings of the audit log, from the `--audit-log` flags.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditConfig {
+    /// File to which records are appended.
+    pub path: PathBuf,
+    /// Also records successful reads.
+    pub reads: bool,
+    /// Refuses writes while the file can't be written.
+    pub is_required: bool,
+    /// Time without progress after which calls no longer wait for the disk.
+    pub stuck_time: Duration,
+    /// Records only operations on keys with one of these prefixes, and calls that don't access keys. Empty for all
+    /// keys.
+    pub prefixes: Vec<Vec<u8>>,
+    /// Rotation of the file, if enabled.
+    pub rotation: Option<LogRotation>,
+}
 
 /// Returns the settings of the audit log, if there is one.
 ///
@@ -38,6 +56,12 @@ pub(super) fn audit(values: &Values) -> Result<Option<AuditConfig>, ConfigError>
         prefixes: prefixes.collect::<Result<_, _>>()?,
         rotation: log_rotation::read_audit(values)?,
     }))
+}
+
+/// Parses a key as the audit log writes it. Returns `None` if a `%` isn't followed by two hexadecimal digits.
+pub(crate) fn unescape(text: &str) -> Option<Vec<u8>> {
+    let is_escape = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
+    text.split('%').skip(1).all(is_escape).then(|| percent_encoding::percent_decode_str(text).collect())
 }
 
 #[cfg(test)]

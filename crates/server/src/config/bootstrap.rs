@@ -1,6 +1,7 @@
 //! The flags that matter only at the first start of a member. After that, the membership is read from its data.
 
 use std::net::ToSocketAddrs as _;
+use std::path::Path;
 
 use stentor_transport::Url;
 
@@ -9,6 +10,9 @@ use super::values::{Values, list};
 const CLUSTER: &str = "initial-cluster";
 const OWN_URLS: &str = "initial-advertise-peer-urls";
 const DISCOVERY: [&str; 4] = ["discovery", "discovery-endpoints", "discovery-srv", "discovery-token"];
+
+/// Returns whether the data directory and the directory of the log contain a membership.
+pub(crate) type KnowsMembers = fn(&Path, &Path) -> bool;
 
 /// Returns whether two URLs lead to the same address, or `None` if a host name can't be resolved. May block.
 pub(super) fn is_same_address(a: &Url, b: &Url) -> Option<bool> {
@@ -21,25 +25,18 @@ pub(super) fn is_same_address(a: &Url, b: &Url) -> Option<bool> {
 }
 
 /// Makes sure that outdated values of these flags don't stop a member that has data.
-pub(super) fn relax_if_done(values: &mut Values, warnings: &mut Vec<String>) {
-    if !values.is_given("journal") && is_done(values) {
+pub(super) fn relax_if_done(values: &mut Values, knows_members: KnowsMembers, warnings: &mut Vec<String>) {
+    if values.is_given("journal") {
+        return;
+    }
+    let (data_dir, wal_dir) = super::build::directories(values);
+    if knows_members(&data_dir, &wal_dir) {
         relax(values, warnings);
     }
 }
 
-#[cfg(feature = "rocksdb")]
-fn is_done(values: &Values) -> bool {
-    use crate::data_dir::knows_members;
-    let (data_dir, wal_dir) = super::build::directories(values);
-    knows_members(&data_dir, &wal_dir)
-}
-
-#[cfg(not(feature = "rocksdb"))]
-fn is_done(_: &Values) -> bool {
-    false
-}
-
-/// Removes what a new member would refuse. The rest is kept, since a repair looks for the other members there.
+/// Removes the values that would be errors for a new member. The rest is kept, since a repair looks for the other
+/// members there.
 fn relax(values: &mut Values, warnings: &mut Vec<String>) {
     for flag in DISCOVERY {
         if values.take(flag).is_some_and(|text| !text.is_empty()) {

@@ -7,17 +7,16 @@ use std::time::Duration;
 use stentor_mvcc::history::Retention;
 use stentor_node::{AutoCompaction, Quota};
 use stentor_transport::{Keepalive, Url};
-use stentor_watch::CompactedStart;
-use tracing::level_filters::LevelFilter;
+use stentor_watch::engine::CompactedStart;
 
 use super::bootstrap::is_same_address;
 use super::error::{ConfigError, refused, usage};
-use super::flags::{self, Effect};
+use super::flags::Effect;
 use super::gates::Gates;
 use super::values::{Values, list, parse_bool, parse_duration};
 use super::{
-    Config, InitialClusterState, LogConfig, LogFormat, LogOutput, MetricsLevel, access, audit, corruption,
-    log_rotation, memory, snapshots, tls, tokens,
+    Config, ConsoleConfig, InitialClusterState, LogConfig, MetricsLevel, access, audit, corruption, memory, snapshots,
+    tls, tokens,
 };
 
 /// Quota unless another is set, or if it is set to 0.
@@ -26,8 +25,6 @@ const DEFAULT_QUOTA_BYTES: u64 = 8 << 30;
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum election timeout in milliseconds. With a longer one, a failed member would go unnoticed.
 const MAX_ELECTION_MILLIS: u64 = 50_000;
-/// Log target for systemd's journal, which records what services write to stderr.
-const JOURNAL: &str = "systemd/journal";
 /// Minimum number of heartbeats per election timeout, so that a leader may miss some of them.
 const ELECTION_PER_HEARTBEAT: u64 = 5;
 
@@ -95,7 +92,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         listen_metrics_urls: values.listen_urls("listen-metrics-urls")?,
         browser_rules: access::browser_rules(values, has_client_certificates, warnings)?,
         serves_json: values.bool("enable-grpc-gateway"),
-        console: values.bool("ui").then(|| crate::console::Settings { is_writable: values.bool("ui-write") }),
+        console: values.bool("ui").then(|| ConsoleConfig { is_writable: values.bool("ui-write") }),
         client_tls,
         peer_tls,
         listen_peer_urls,
@@ -105,8 +102,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
             false => CompactedStart::Cancel,
         },
         learner_serves: values.bool("learner-serves"),
-        initial_cluster_state: choice(
-            values,
+        initial_cluster_state: values.choice(
             "initial-cluster-state",
             &[
                 ("new", InitialClusterState::New),
@@ -122,7 +118,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
         watch_progress_notify_interval: progress_interval(values, warnings),
         slow_watcher_time: values.duration("slow-watcher-time"),
         warning_unary_request_duration: values.duration("warning-unary-request-duration"),
-        metrics: choice(values, "metrics", &[("basic", MetricsLevel::Basic), ("extensive", MetricsLevel::Extensive)])?,
+        metrics: values.choice("metrics", &[("basic", MetricsLevel::Basic), ("extensive", MetricsLevel::Extensive)])?,
         log: LogConfig::default(),
         audit,
         read_only_after_disk_failure: values.bool("read-only-after-disk-failure"),
@@ -295,54 +291,6 @@ fn progress_interval(values: &Values, warnings: &mut Vec<String>) -> Duration {
         warnings.push("--watch-progress-notify-interval is too short: using the minimum of 100ms".into());
     }
     asked.max(MIN_PROGRESS_INTERVAL)
-}
-
-/// Reads the settings of the logger, which only the binary has.
-pub(super) fn log(values: &Values, warnings: &mut Vec<String>) -> Result<LogConfig, ConfigError> {
-    if list(values.text("log-outputs")).any(|output| output == JOURNAL) {
-        warnings.push(format!(
-            "--log-outputs: {JOURNAL} is not supported: logging to stderr, which systemd forwards to the journal"
-        ));
-    }
-    let outputs: Vec<_> = list(values.text("log-outputs"))
-        .map(|output| match output {
-            "default" | "stderr" | "/dev/stderr" | JOURNAL => LogOutput::Stderr,
-            "stdout" | "/dev/stdout" => LogOutput::Stdout,
-            path => LogOutput::File(PathBuf::from(path)),
-        })
-        .collect();
-    let rotation = log_rotation::read(values)?;
-    let has_file = values.has("audit-log") || outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
-    if rotation.is_some() && !has_file {
-        return Err(usage!("--enable-log-rotation needs a log file: add one to --log-outputs, or set --audit-log"));
-    }
-    Ok(LogConfig {
-        level: choice(
-            values,
-            "log-level",
-            &[
-                ("debug", LevelFilter::DEBUG),
-                ("info", LevelFilter::INFO),
-                ("warn", LevelFilter::WARN),
-                ("error", LevelFilter::ERROR),
-                ("dpanic", LevelFilter::ERROR),
-                ("panic", LevelFilter::ERROR),
-                ("fatal", LevelFilter::ERROR),
-            ],
-        )?,
-        format: choice(values, "log-format", &[("json", LogFormat::Json), ("console", LogFormat::Console)])?,
-        outputs: if outputs.is_empty() { vec![LogOutput::Stderr] } else { outputs },
-        rotation,
-    })
-}
-
-/// Parses one of a fixed set of words. An empty value selects the default.
-fn choice<T: Copy>(values: &Values, name: &str, words: &[(&str, T)]) -> Result<T, ConfigError> {
-    let text = if values.has(name) { values.text(name) } else { flags::default(name) };
-    words.iter().find(|(word, _)| *word == text).map(|(_, value)| *value).ok_or_else(|| {
-        let known: Vec<_> = words.iter().map(|(word, _)| *word).collect();
-        usage!("--{name}: {text:?} is not one of {}", known.join(", "))
-    })
 }
 
 /// Parses a number that is at least 1 and fits into its type.

@@ -10,9 +10,10 @@ use stentor_transport::Url;
 use stentor_transport::tls_config::OwnCertificate;
 
 use super::args::{Asked, read_args};
+use super::bootstrap::{self, KnowsMembers};
 use super::error::{ConfigError, usage};
 use super::values::{Values, is_everywhere, list};
-use super::{Config, bootstrap, build, cert_dir, file, journal, relay, secrets};
+use super::{Config, build, cert_dir, file, journal, relay, secrets};
 
 /// The client URL of a member without sockets. It needs one, since that tells the others that it has started before.
 const NOWHERE: &str = "http://localhost:0";
@@ -34,12 +35,20 @@ impl fmt::Debug for Embedding {
 
 impl Embedding {
     /// Returns the configuration and the warnings about it. `peer_address` is that of a socket that is already bound.
-    pub(crate) fn load(&self, peer_address: Option<SocketAddr>) -> Result<(Config, Vec<String>), ConfigError> {
-        let (config, warnings) = self.build(peer_address).map_err(ConfigError::without_secrets)?;
+    pub(crate) fn load(
+        &self,
+        peer_address: Option<SocketAddr>,
+        knows_members: KnowsMembers,
+    ) -> Result<(Config, Vec<String>), ConfigError> {
+        let (config, warnings) = self.build(peer_address, knows_members).map_err(ConfigError::without_secrets)?;
         Ok((config, warnings.iter().map(|warning| secrets::hide(warning)).collect()))
     }
 
-    fn build(&self, peer_address: Option<SocketAddr>) -> Result<(Config, Vec<String>), ConfigError> {
+    fn build(
+        &self,
+        peer_address: Option<SocketAddr>,
+        knows_members: KnowsMembers,
+    ) -> Result<(Config, Vec<String>), ConfigError> {
         let mut values = Values::embedded();
         let mut warnings = Vec::new();
         self.read_flags(&mut values)?;
@@ -48,7 +57,7 @@ impl Embedding {
             warnings = file::read_file(&path, &mut values)?;
             self.read_flags(&mut values)?;
         }
-        self.check_place(&values)?;
+        self.check_data_location(&values)?;
         let is_relay = values.has("source");
         peer_address.map_or(Ok(()), |address| use_peer_socket(&mut values, address))?;
         journal::check_flags(&values, is_relay)?;
@@ -56,7 +65,7 @@ impl Embedding {
         derive_client_urls(&mut values)?;
         derive_peer_urls(&mut values)?;
         if !self.is_in_memory {
-            bootstrap::relax_if_done(&mut values, &mut warnings);
+            bootstrap::relax_if_done(&mut values, knows_members, &mut warnings);
         }
         let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
         let mut config = journal::journal(&values, &|_| None, config)?;
@@ -92,7 +101,7 @@ impl Embedding {
         })
     }
 
-    fn check_place(&self, values: &Values) -> Result<(), ConfigError> {
+    fn check_data_location(&self, values: &Values) -> Result<(), ConfigError> {
         match self.is_in_memory {
             true if values.has("data-dir") || values.has("wal-dir") => {
                 Err(usage!("a server in memory has no --data-dir and no --wal-dir: remove them"))
@@ -159,7 +168,8 @@ mod tests {
     use super::*;
 
     fn load(flags: &[&str]) -> Result<(Config, Vec<String>), ConfigError> {
-        Embedding { flags: vec![flags.iter().map(|&flag| flag.to_owned()).collect()], is_in_memory: true }.load(None)
+        Embedding { flags: vec![flags.iter().map(|&flag| flag.to_owned()).collect()], is_in_memory: true }
+            .load(None, |_, _| false)
     }
 
     fn texts(urls: &[Url]) -> Vec<&str> {
@@ -198,7 +208,7 @@ mod tests {
             let refused = load(&[flag]).unwrap_err().to_string();
             assert!(refused.contains(why), "{flag}: {refused}");
         }
-        assert!(Embedding::default().load(None).unwrap_err().to_string().contains("in_memory"));
+        assert!(Embedding::default().load(None, |_, _| false).unwrap_err().to_string().contains("in_memory"));
     }
 
     #[test]

@@ -99,7 +99,9 @@ impl Config {
     }
 
     fn use_journal(&mut self, journal: JournalConfig) {
-        (self.listen_peer_urls, self.node.initial_advertise_peer_urls, self.peer_tls) = Default::default();
+        self.listen_peer_urls.clear();
+        self.peer_tls = None;
+        self.node.initial_advertise_peer_urls.clear();
         self.node.initial_cluster = [(self.node.name.clone(), Vec::new())].into();
         self.wal_dir = self.data_dir.clone();
         self.journal = Some(journal);

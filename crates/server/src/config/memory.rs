@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use stentor_node::Memory;
 
-/// The most that a member plans with, unless it is told more.
+/// Maximum memory that a member plans with, unless `--memory-bytes` is set.
 const DEFAULT_BYTES: u64 = 4 << 30;
 
 /// Returns the memory for the flag `--memory-bytes`, where 0 stands for the default.
@@ -30,8 +30,8 @@ fn limits(read: &dyn Fn(&Path) -> String) -> Vec<u64> {
     files.filter_map(|file| read(&file).trim().parse().ok()).chain(machine).collect()
 }
 
-/// Returns the files with the limits for a line of `/proc/self/cgroup`: of its group, and of each that contains it. In a
-/// container, only the last of them may exist.
+/// Returns the files with the limits for a line of `/proc/self/cgroup`: of its group, and of each that contains it. In
+/// a container, only the last of them may exist.
 fn limit_files(line: &str) -> Option<impl Iterator<Item = PathBuf>> {
     let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
     let file = match controllers {

@@ -1,6 +1,6 @@
 //! Settings of the member, derived from the configuration.
 
-use stentor_watch::HubOptions;
+use stentor_watch::engine::HubOptions;
 
 use super::Config;
 
@@ -16,7 +16,7 @@ impl Config {
         }
     }
 
-    /// Gives up the data directory.
+    /// Keeps the data in memory instead of the data directory.
     pub(super) fn keep_in_memory(&mut self) {
         self.data_dir.clear();
         self.node.is_in_memory = true;

@@ -5,7 +5,7 @@ use tracing::warn;
 
 use super::{Config, memory};
 
-/// Bytes of the quota that one byte of memory is enough for, if pairs have about 400 bytes and a key takes 100.
+/// Ratio of stored data to memory, assuming pairs of about 400 bytes, and 100 bytes of memory for each key.
 const BYTES_PER_MEMORY: u64 = 4;
 
 impl Config {
@@ -13,7 +13,7 @@ impl Config {
     pub(crate) fn warn_about_quota(&self, used_bytes: u64) {
         // A relay copies whatever its source has, and a member in memory has no directory.
         let (Quota::Bytes(quota_bytes), None, Some(free_bytes)) =
-            (self.node.quota, &self.relay, crate::files::free_bytes(&self.data_dir))
+            (self.node.quota, &self.relay, crate::os::files::free_bytes(&self.data_dir))
         else {
             return;
         };

@@ -107,8 +107,8 @@ pub(crate) fn relay(values: &Values, is_relay: bool, mut config: Config) -> Resu
     Ok(Config { relay: Some(relay), ..config })
 }
 
-/// Refuses a listener on which anyone could use the relay's certificate for the source. Loopback addresses and Unix sockets
-/// count too, since other users of the machine may reach them without being able to read the key.
+/// Refuses a listener on which anyone could use the relay's certificate for the source. Loopback addresses and Unix
+/// sockets count too, since other users of the machine may reach them without being able to read the key.
 fn ensure_clients_need_certificates(config: &Config) -> Result<(), ConfigError> {
     let verifies_clients = config.client_tls.as_ref().is_some_and(|tls| tls.trusted_ca.is_some());
     let mut listeners = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);

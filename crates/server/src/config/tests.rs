@@ -2,6 +2,7 @@
 
 mod reference;
 
+use std::ffi::OsString;
 use std::io::Write as _;
 
 use stentor_node::{AutoCompaction, Quota, TokenKind};

@@ -3,7 +3,6 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use stentor_kv_watch::WatchSettings;
 use stentor_proto::grpc::methods::METHODS;
 use stentor_transport::{Keepalive, Settings, Url};
 
@@ -42,21 +41,15 @@ impl Config {
 
     /// Removes all sockets.
     pub(crate) fn clear_listen_urls(&mut self) {
-        (self.listen_client_urls, self.listen_client_http_urls, self.listen_metrics_urls, self.listen_peer_urls) =
-            Default::default();
+        self.listen_client_urls.clear();
+        self.listen_client_http_urls.clear();
+        self.listen_metrics_urls.clear();
+        self.listen_peer_urls.clear();
     }
 
     /// Returns the maximum size of a request message in bytes.
     pub fn max_message_bytes(&self) -> usize {
         self.node.max_request_bytes + MESSAGE_OVERHEAD_BYTES
-    }
-
-    /// Returns the settings of the service Watch.
-    pub(crate) fn watch(&self) -> WatchSettings {
-        WatchSettings {
-            max_request_bytes: self.node.max_request_bytes,
-            progress_interval: self.watch_progress_notify_interval,
-        }
     }
 
     /// Returns the settings for connections of clients.

@@ -136,6 +136,15 @@ impl Values {
         Some(self.text(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
     }
 
+    /// Parses one of a fixed set of words. An empty value selects the default.
+    pub(super) fn choice<T: Copy>(&self, name: &str, words: &[(&str, T)]) -> Result<T, ConfigError> {
+        let text = if self.has(name) { self.text(name) } else { default(name) };
+        words.iter().find(|(word, _)| *word == text).map(|(_, value)| *value).ok_or_else(|| {
+            let known: Vec<_> = words.iter().map(|(word, _)| *word).collect();
+            usage!("--{name}: {text:?} is not one of {}", known.join(", "))
+        })
+    }
+
     fn urls_by(&self, name: &str, parse: fn(&str) -> Result<Url, UrlError>) -> Result<Vec<Url>, ConfigError> {
         list(self.text(name)).map(|text| parse(text).map_err(|why| usage!("--{name}: {text} {why}"))).collect()
     }

@@ -43,9 +43,9 @@ pub(crate) fn lost_writes(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(names(path)?.into_iter().filter(|name| name.starts_with(LOST_WRITES)).map(|name| path.join(name)).collect())
 }
 
-/// Returns the names of the stores and the archive, and of the note of the log's end.
+/// Returns the names of the stores and the archive, and of the log's end marker.
 fn parts(path: &Path) -> io::Result<Vec<String>> {
-    let is_part = |name: &String| stores::is_part(name) || name == history::HISTORY || name == log::NOTE;
+    let is_part = |name: &String| stores::is_part(name) || name == history::HISTORY || name == log::END_MARKER;
     Ok(names(path)?.into_iter().filter(is_part).collect())
 }
 
@@ -54,8 +54,8 @@ pub(super) fn is_any_open(path: &Path) -> io::Result<bool> {
     Ok(parts(path)?.iter().any(|name| stores::is_open(&path.join(name))))
 }
 
-/// Moves the data of a member aside, and replaces its file `identity` by `next`. Other files, such as certificates, stay.
-/// Returns the folder, unless there was nothing to move.
+/// Moves the data of a member aside, and replaces its file `identity` by `next`. Other files, such as certificates,
+/// stay. Returns the folder, unless there was nothing to move.
 pub(super) fn set_aside(path: &Path, log: &Path, next: &MemberFile) -> io::Result<Option<PathBuf>> {
     let moving = path.join(MOVING);
     let moving_log = log.join(MOVING);
@@ -121,8 +121,8 @@ fn unfinished(path: &Path) -> io::Result<Vec<PathBuf>> {
 /// folder and its log stay.
 pub(super) fn delete_last_stores(path: &Path) -> io::Result<()> {
     let Some(folder) = unfinished(path)?.pop() else { return Ok(()) };
-    let has_verdict = matches!(MemberFile::read(&folder)?, Found::Valid(MemberFile { damage: Some(_), .. }));
-    if has_verdict || lost_writes(path)?.contains(&folder) {
+    let has_damage_note = matches!(MemberFile::read(&folder)?, Found::Valid(MemberFile { damage: Some(_), .. }));
+    if has_damage_note || lost_writes(path)?.contains(&folder) {
         tracing::warn!(folder = %folder.display(), "this folder is kept: to make room, move it to another disk");
         return Ok(());
     }
@@ -164,7 +164,8 @@ mod tests {
         for directory in ["store", "store.received.1", "history", "fixtures"] {
             fs::create_dir(path.join(directory)).unwrap();
         }
-        for file in [path.join(MEMBER_FILE), path.join("store.present"), path.join(log::NOTE), log.join(SEGMENT)] {
+        for file in [path.join(MEMBER_FILE), path.join("store.present"), path.join(log::END_MARKER), log.join(SEGMENT)]
+        {
             fs::write(file, "old").unwrap();
         }
         fs::write(log.join("audit.log"), "").unwrap();
@@ -172,7 +173,7 @@ mod tests {
 
     #[test]
     fn an_interrupted_move_is_continued() {
-        let moved = ["history", MEMBER_FILE, "log", log::NOTE, "store", "store.present", "store.received.1"];
+        let moved = ["history", MEMBER_FILE, "log", log::END_MARKER, "store", "store.present", "store.received.1"];
         for done in 0..=4 {
             let folder = tempfile::tempdir().unwrap();
             let path = &folder.path().join("data");
@@ -180,7 +181,7 @@ mod tests {
             fs::create_dir(path).unwrap();
             fill(path, log);
             fs::create_dir(path.join(MOVING)).unwrap();
-            for name in [MEMBER_FILE, "history", log::NOTE, "store"].into_iter().take(done) {
+            for name in [MEMBER_FILE, "history", log::END_MARKER, "store"].into_iter().take(done) {
                 fs::rename(path.join(name), path.join(MOVING).join(name)).unwrap();
             }
             assert!(Contents::of(path, log).unwrap().fault().is_some());

@@ -14,7 +14,7 @@ use stentor_proto::durable;
 
 use super::files::{create_private, unless_missing};
 use super::{Contents, DataDirError, Fault, IfMissing, LOG, aside, history, keep_etcd_out, lock, stores};
-use crate::private;
+use crate::os::permissions;
 
 /// Name of the cache within the data directory.
 pub(super) const CACHE: &str = "journal-cache";
@@ -52,7 +52,7 @@ impl Cache {
         Cache::check(path)?;
         let lock = lock(path).map_err(|cause| DataDirError::io(path, cause).or_wrong_owner(&[path]))?;
         keep_etcd_out(path)?;
-        private::protect(path, |name| name == CACHE);
+        permissions::protect(path, |name| name == CACHE);
         Ok(Cache { path: path.to_path_buf(), _lock: lock })
     }
 

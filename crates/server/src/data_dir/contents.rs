@@ -16,7 +16,7 @@ pub(crate) struct Contents {
     pub(super) member: Found,
     /// True if there is a store, even an empty one, or a record of which store is the current one.
     pub(super) has_store: bool,
-    /// True if there is a file of the log, or the note of its end.
+    /// True if there is a file of the log, or its end marker.
     pub(super) has_log: bool,
     /// True if there is a snapshot to restore.
     pub(super) has_snapshot: bool,
@@ -38,7 +38,7 @@ impl Contents {
         let contents = Contents {
             member: MemberFile::read(path).map_err(unreadable(path))?,
             has_store: names.iter().any(|name| stores::is_part(name)),
-            has_log: has(log::NOTE) || log_names.iter().any(|name| log::is_log_file(name)),
+            has_log: has(log::END_MARKER) || log_names.iter().any(|name| log::is_log_file(name)),
             has_snapshot: has(SNAPSHOT) || has(TAKEN),
             is_half_moved: has(aside::MOVING),
         };

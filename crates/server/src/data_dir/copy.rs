@@ -1,7 +1,7 @@
 //! The data directory of a relay, which holds only a disposable copy of its source.
 //!
-//! The copy is in the subdirectory [`COPY`]. Only names that begin with it are ever deleted, so a wrong `--data-dir` can't
-//! cost the data of a member.
+//! The copy is in the subdirectory [`COPY`]. Only names that begin with it are ever deleted, so a wrong `--data-dir`
+//! can't cost the data of a member.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use stentor_proto::durable;
 
 use super::{Contents, DataDirError, LOG, holds_data, keep_etcd_out, lock};
 use crate::config::relay::COPY;
-use crate::{files, private};
+use crate::os::{files, permissions};
 
 /// Name of a copy that is being deleted, so that a part of it is never opened.
 const REMOVED: &str = "relay-copy.removed";
@@ -40,7 +40,7 @@ impl CopyDir {
         let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);
         let directory = CopyDir { path: path.to_path_buf(), _lock: lock(path).map_err(failed)? };
         keep_etcd_out(path)?;
-        private::protect(path, |name| name.starts_with(COPY) || holds_data(name));
+        permissions::protect(path, |name| name.starts_with(COPY) || holds_data(name));
         files::remove_all(&path.join(REMOVED)).map_err(failed)?;
         let copied = files::unless_missing(fs::read(path.join(PREFIX))).map_err(failed)?;
         if copied.as_deref() != Some(prefix.as_bytes()) {

@@ -10,7 +10,7 @@ use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::history::{ArchiveDisk, Space};
 use tracing::info;
 
-use crate::files;
+use crate::os::files;
 
 /// Name of the archive within the data directory.
 pub(super) const HISTORY: &str = "history";

@@ -1,8 +1,8 @@
 //! Saves what is readable in a damaged data directory, for `stentor salvage`.
 //!
-//! All work is done on copies of the stores in the folder [`WORK`], so nothing changes until the result is complete. The
-//! result stays in that folder while the old files are moved aside. If this is interrupted, the next attempt finds it
-//! there, like any other store.
+//! All work is done on copies of the stores in the folder [`WORK`], so nothing changes until the result is complete.
+//! The result stays in that folder while the old files are moved aside. If this is interrupted, the next attempt finds
+//! it there, like any other store.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use std::{fs, io};
 
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine, stays_unreadable};
 use stentor_mvcc::engine::{Durability, EngineError};
-use stentor_mvcc::{LogPosition, Losses, Options as StoreOptions};
+use stentor_mvcc::internal::Losses;
+use stentor_mvcc::{LogPosition, Options as StoreOptions};
 use stentor_node::{BEFORE_FIRST, Environment};
 use stentor_proto::log_entry::{self, LogEntryError};
 use stentor_proto::storagepb::log_entry::Op;
@@ -19,7 +20,7 @@ use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{Identity, LogEntry, MemberChange, MemberRecord};
 use stentor_proto::{Revision, durable};
 use stentor_raft::Payload;
-use stentor_raft::log::{self, Log, LogError, ReadError, Reading, Remains};
+use stentor_raft::log::{self, Log, LogError, ReadError, ReadOnlyLog, SalvagedLog};
 use stentor_state::{Store, Tables};
 
 use super::member_file::{Found, MemberFile};
@@ -182,14 +183,14 @@ impl Salvage<'_> {
         is_forced: bool,
         accepted: Option<AuthState>,
     ) -> Result<Option<Salvaged>, SalvageError> {
-        let reading = match Reading::of(Arc::new(self.directory.log.clone())) {
+        let reading = match ReadOnlyLog::open(Arc::new(self.directory.log.clone())) {
             Err(error @ (LogError::Corrupt { .. } | LogError::Io { .. })) => {
                 self.damage.push(error.to_string());
                 None
             }
             reading => reading?,
         };
-        let log = reading.as_ref().map(Reading::log);
+        let log = reading.as_ref().map(ReadOnlyLog::log);
         // Opening a store and applying the log write to it, so only copies are opened.
         let candidates = self.copy_stores()?;
         // Compare before the replay, which moves the stores to other positions than a start would find.
@@ -215,7 +216,8 @@ impl Salvage<'_> {
         // Mending is the last resort: unlike a replay, it may give a state that the cluster never had.
         if !best.as_ref().is_some_and(is_complete) {
             for original in std::mem::take(&mut self.damaged) {
-                // Of equal ones, this takes the last, which has lost nothing.
+                // If the revisions are equal, this prefers the candidate that was not mended, since it has lost
+                // nothing.
                 best = self.mend(original, config)?.into_iter().chain(best).max_by_key(|it| it.store.view().revision());
             }
         }
@@ -251,14 +253,15 @@ impl Salvage<'_> {
         Ok(Some(Salvaged { aside: self.adopt(best)?, ..salvaged }))
     }
 
-    /// Builds a store from what is readable in a damaged one, and applies the log. Returns `None` if that gives no data.
+    /// Builds a store from what is readable in a damaged one, and applies the log. Returns `None` if that gives no
+    /// data.
     fn mend(&mut self, original: PathBuf, config: &Config) -> Result<Option<Candidate>, SalvageError> {
         let path = self.new_copy()?;
         let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
         let disk = &self.directory.log;
         let named_log = self.named_log();
-        let can_replay = |after| Remains::find(disk, named_log, after).is_ok_and(|remains| remains.last() > after);
-        let losses = stentor_mvcc::salvage::<Tables>(&original, &self.new_copy()?, &engine, &can_replay);
+        let can_replay = |after| SalvagedLog::find(disk, named_log, after).is_ok_and(|remains| remains.last() > after);
+        let losses = stentor_mvcc::internal::salvage::<Tables>(&original, &self.new_copy()?, &engine, &can_replay);
         let mut candidate = match losses.and_then(|losses| Ok((losses, Store::open(engine, store_options())?))) {
             Ok((losses, store)) => Candidate { losses: Some(losses), ..Candidate::new(Some(original), path, store)? },
             Err(error) if error.is_damage() => {
@@ -340,13 +343,13 @@ impl Salvage<'_> {
         log.filter(|log| log.hard_state().commit > log.last().index).map(|_| "the log contradicts itself".to_owned())
     }
 
-    /// Returns the store of this member with which the log leads furthest.
-    fn best(&self, candidates: Vec<Candidate>) -> Result<Option<(Candidate, Option<Remains>)>, SalvageError> {
+    /// Returns the store of this member from which the log can be replayed furthest.
+    fn best(&self, candidates: Vec<Candidate>) -> Result<Option<(Candidate, Option<SalvagedLog>)>, SalvageError> {
         let disk = &self.directory.log;
-        // A store is from elsewhere if the file `identity` and the log agree against it.
+        // A store belongs to another member if the file `identity` and the log match each other, but not the store.
         let named = self.named_log();
         let agreed = match named {
-            Some(_) if Remains::find(disk, named, LogPosition::default())?.is_found() => named,
+            Some(_) if SalvagedLog::find(disk, named, LogPosition::default())?.is_found() => named,
             _ => None,
         };
         let mut usable = Vec::new();
@@ -355,8 +358,8 @@ impl Salvage<'_> {
             let id = candidate.log_id();
             let holds_data = candidate.identity.is_some() && applied != LogPosition::default();
             if holds_data && agreed.is_none_or(|agreed| id == Some(agreed)) {
-                let remains = id.map(|id| Remains::find(disk, Some(id), applied)).transpose()?;
-                usable.push((remains.as_ref().map_or(applied, Remains::last).index, candidate, remains));
+                let remains = id.map(|id| SalvagedLog::find(disk, Some(id), applied)).transpose()?;
+                usable.push((remains.as_ref().map_or(applied, SalvagedLog::last).index, candidate, remains));
             }
         }
         Ok(usable.into_iter().max_by_key(|(last, ..)| *last).map(|(_, candidate, remains)| (candidate, remains)))
@@ -367,12 +370,12 @@ impl Salvage<'_> {
     }
 
     /// Creates the store with which a new cluster begins, and finds the entries that follow.
-    fn empty_store(&mut self, config: &Config) -> Result<(Candidate, Option<Remains>), SalvageError> {
+    fn empty_store(&mut self, config: &Config) -> Result<(Candidate, Option<SalvagedLog>), SalvageError> {
         let path = self.new_copy()?;
         let engine = RocksDbEngine::open(&path, &Options::replayed()).map_err(DataDirError::from)?;
         let mut candidate = Candidate::new(None, path, Store::open(engine, store_options())?)?;
         self.complete(&mut candidate, config)?;
-        Ok((candidate, Some(Remains::find(&self.directory.log, self.named_log(), BEFORE_FIRST)?)))
+        Ok((candidate, Some(SalvagedLog::find(&self.directory.log, self.named_log(), BEFORE_FIRST)?)))
     }
 
     /// Gives a store an identity, a position and a member, as far as it lacks them.
@@ -400,7 +403,7 @@ impl Salvage<'_> {
     /// Applies the remaining entries. Returns `None` if the store was empty, and they don't give it any data.
     fn replay(
         &mut self,
-        (candidate, remains): (Candidate, Option<Remains>),
+        (candidate, remains): (Candidate, Option<SalvagedLog>),
     ) -> Result<Option<Candidate>, SalvageError> {
         let store = &candidate.store;
         let was_empty = candidate.original.is_none();
@@ -428,7 +431,7 @@ impl Salvage<'_> {
                     }
                     _ => {}
                 }
-                store.apply_and_answer(entry.map(Unanswered), position, |outcomes| outcomes.map(drop))?;
+                store.apply_and_respond(entry.map(Replayed), position, |outcomes| outcomes.map(drop))?;
             }
         }
         if was_empty && is_unwritten() {
@@ -438,7 +441,7 @@ impl Salvage<'_> {
         Ok(Some(Candidate { log_end: remains.end(), ..candidate }))
     }
 
-    /// Returns the peer URLs or the names of the other voters, as far as anything still tells.
+    /// Returns the peer URLs or the names of the other voters, as far as they are still known.
     fn other_voters(&self, best: Option<&Candidate>) -> Vec<String> {
         let stored = best.and_then(|best| Some((best.store.view(), best.identity?)));
         let mut named = self.contents.ownership();
@@ -497,10 +500,10 @@ impl Salvage<'_> {
     }
 }
 
-/// An entry that no client waits for, so its transaction needn't build an answer.
-struct Unanswered(LogEntry);
+/// An entry that no client waits for, so its transaction needn't build a response.
+struct Replayed(LogEntry);
 
-impl stentor_state::Input for Unanswered {
+impl stentor_state::Input for Replayed {
     fn entry(&self) -> &LogEntry {
         &self.0
     }

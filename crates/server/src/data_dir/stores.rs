@@ -14,7 +14,7 @@ use stentor_proto::durable;
 use tracing::warn;
 
 use super::{STORE, aside, files};
-use crate::descriptors;
+use crate::os::fd_limit;
 
 /// File that names the current store. Without it, the current store is the initial one.
 const PRESENT: &str = "store.present";
@@ -69,7 +69,7 @@ pub(super) fn present(path: &Path) -> Result<PathBuf, EngineError> {
         return Ok(path.join(recorded));
     }
     match &stores[..] {
-        // If it is the wrong one, it doesn't match the log.
+        // Guessing is safe: a wrong store doesn't match the log, and is refused later.
         [only] if !path.join(only).join(UNFINISHED).try_exists().map_err(failed)? => Ok(path.join(only)),
         _ => Err(EngineError::Corrupt(format!(
             "the current store in {} is missing, or the file {PRESENT} that names it is missing or damaged",
@@ -116,7 +116,7 @@ pub(super) fn options(memory: Memory) -> Options {
         // Pairs that are read repeatedly have a cache of their own, so the block cache can be small.
         block_cache_bytes: memory.unit_bytes / 4,
         memtable_bytes: memory.unit_bytes,
-        max_open_tables: descriptors::open_tables(descriptors::limit()),
+        max_open_tables: fd_limit::open_tables(fd_limit::limit()),
         ..Options::replayed()
     }
 }
@@ -202,8 +202,8 @@ impl Received for Stores {
     fn begin(&self) -> Result<Arc<dyn Engine>, EngineError> {
         self.reject();
         self.tidy();
-        // The directory of a store that is still open can't be reused. Nor can that of a lost current one, which a start
-        // would open even if it were unfinished.
+        // The directory of a store that is still open can't be reused. Nor can that of a lost current one, which a
+        // start would open even if it were unfinished.
         let current = self.path.join(recorded(&self.path).map_err(failed)?);
         let free = (1_u64..)
             .map(|number| self.path.join(format!("{RECEIVED}{number}")))
@@ -232,7 +232,7 @@ impl Received for Stores {
     fn adopt(&self) -> Result<(), EngineError> {
         // The store remains the candidate until the change is on disk, since the log already depends on it.
         let Some(candidate) = self.used.lock().candidate.clone() else { return Ok(()) };
-        // This comes first: after a crash, a store beside the current one is deleted.
+        // Move the damaged stores first: after a crash, a start would delete any store beside the current one.
         aside::set_stores_aside(&self.path, &self.used.lock().damaged).map_err(failed)?;
         aside::mark_unfinished(&self.path, None).map_err(failed)?;
         record_current(&self.path, &candidate)?;

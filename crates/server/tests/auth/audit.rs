@@ -376,7 +376,7 @@ async fn every_key_of_a_transaction_is_identified() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_leaves_or_takes_no_answer_is_recorded() {
+async fn a_client_that_leaves_or_reads_no_response_is_recorded() {
     let log = Log::new();
     let server = TestMember::start(&[&log.flag()]).await;
     let lock = |lease| LockRequest { name: "jobs".into(), lease };
@@ -461,9 +461,9 @@ async fn a_full_disk_does_not_affect_writes_and_losses_are_counted() {
 
 #[test]
 fn a_file_that_cannot_be_opened_is_named() {
-    use stentor_server::audit::AuditLog;
     use stentor_server::config::AuditConfig;
-    use stentor_server::metrics::AuditMetrics;
+    use stentor_server::ops::audit::AuditLog;
+    use stentor_server::ops::metrics::AuditMetrics;
 
     let path = Path::new("/no/such/folder/audit.log").to_owned();
     let config = AuditConfig {

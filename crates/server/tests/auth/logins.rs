@@ -127,15 +127,15 @@ async fn a_permission_of_an_unknown_type_grants_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_remembered_password_is_not_revealed_to_an_impatient_guesser() {
+async fn a_remembered_password_is_not_revealed_to_a_guesser_that_does_not_wait() {
     let server = start_member(&[]).await;
     log_in(server.channel(), "root").await;
     let channel = channel_from(&server, 1);
     let guesses = (0..50).map(|number| format!("guess {number}")).chain(["root's".to_owned()]);
     let guesses = guesses.map(async |guess| timeout(AT_ONCE, is_right(channel.clone(), "root", &guess)).await);
-    let answers = join_all(guesses).await;
-    assert!(answers[50].is_err(), "the right password was answered out of turn");
-    assert_eq!(answers.iter().flatten().count(), 10);
+    let responses = join_all(guesses).await;
+    assert!(responses[50].is_err(), "the right password was checked out of turn");
+    assert_eq!(responses.iter().flatten().count(), 10);
     assert_eq!(metric(&server, FAILED), 10);
     crate::harness::until(|| metric(&server, "stentor_throttled_logins_total") == 41).await;
 }

@@ -4,8 +4,8 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{
-    Empty, HashKvRequest, LogMark, LogSummary, MembersRequest, MessagesRequest, PeerCall, RaftEntry, RaftMessage,
-    RaftSnapshot, RejoinRequest, Sender, SnapshotRequest, WitnessRequest, peer_call,
+    CompareLogsRequest, Empty, HashKvRequest, LogMark, LogSummary, MembersRequest, MessagesRequest, PeerCall,
+    RaftEntry, RaftMessage, RaftSnapshot, RejoinRequest, Sender, SnapshotRequest, peer_call,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -28,10 +28,10 @@ struct Attacker<'a> {
 
 impl Attacker<'_> {
     async fn new(cluster: &TestCluster) -> Attacker<'_> {
-        let answer =
+        let response =
             PeerClient::new(cluster.peer_channel(99, 1)).members(MembersRequest {}).await.unwrap().into_inner();
         let term = cluster.list(1, false).await.header.unwrap().raft_term;
-        Attacker { cluster, cluster_id: answer.cluster_id, term }
+        Attacker { cluster, cluster_id: response.cluster_id, term }
     }
 
     fn client(&self, to: usize) -> PeerClient<Channel> {
@@ -48,8 +48,8 @@ impl Attacker<'_> {
         let message = RaftMessage { from: self.cluster.id(from), to: self.cluster.id(to), term, ..message };
         let first = MessagesRequest { sender: self.sender(message.from, to), ..Default::default() };
         let requests = [first, MessagesRequest { messages: vec![message], ..Default::default() }];
-        let mut answers = self.client(to).messages(tokio_stream::iter(requests)).await?.into_inner();
-        answers.message().await.map(drop)
+        let mut responses = self.client(to).messages(tokio_stream::iter(requests)).await?.into_inner();
+        responses.message().await.map(drop)
     }
 
     fn rejected(&self, by: usize, reason: &str) -> f64 {
@@ -110,8 +110,8 @@ async fn forged_claims_of_lost_data_take_no_member_down() {
     let attacker = Attacker::new(&cluster).await;
     let ahead = Some(LogMark { term: 1, index: 1 << 40, checksum: None });
     let log = Some(LogSummary { term: 1, committed: ahead, last: ahead });
-    let claim = WitnessRequest { sender: attacker.sender(cluster.id(other), leader), log };
-    assert!(attacker.client(leader).witness(claim).await.unwrap().into_inner().conflicts);
+    let claim = CompareLogsRequest { sender: attacker.sender(cluster.id(other), leader), log };
+    assert!(attacker.client(leader).compare_logs(claim).await.unwrap().into_inner().conflicts);
     let rejoin = RejoinRequest { sender: attacker.sender(cluster.id(victim), leader) };
     let mut client = attacker.client(leader);
     assert!(client.rejoin(rejoin).await.unwrap_err().message().contains("still running"));

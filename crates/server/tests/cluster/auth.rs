@@ -8,7 +8,7 @@ use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 
-use crate::auth::{Calls, Token, log_in, set_up};
+use crate::harness::auth::{Calls, Token, log_in, set_up};
 use crate::harness::{get, put, refused, until};
 
 fn kv(cluster: &TestCluster, member: usize, token: &Token) -> KvClient<Calls> {

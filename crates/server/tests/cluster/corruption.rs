@@ -18,7 +18,7 @@ use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 use tokio::time::sleep;
 
-use crate::harness::{put, quick_or_full, refused, until};
+use crate::harness::{compact, put, quick_or_full, refused, until};
 use crate::watch::client::{Watching, everything, from};
 
 const PERIOD: Duration = Duration::from_secs(5);
@@ -38,10 +38,6 @@ fn compared(cluster: &TestCluster, number: usize) -> [u64; 3] {
     [metrics.equal.get(), metrics.incomplete.get(), metrics.different.get()]
 }
 
-async fn compact(cluster: &TestCluster, number: usize, revision: i64) {
-    cluster.kv(number).compact(CompactionRequest { revision, physical: true }).await.unwrap();
-}
-
 async fn disarm(cluster: &TestCluster, number: usize, member_id: u64) {
     let action = AlarmAction::Deactivate.into();
     let alarm = AlarmType::Corrupt.into();
@@ -58,7 +54,7 @@ fn write_alone(store: &Store) {
 /// Lets a member apply a write differently than the others.
 pub(super) async fn diverge(cluster: &TestCluster, victim: usize) {
     write_alone(cluster.member(victim).node.store());
-    // The member may stop before it has answered.
+    // The member may stop before it has responded.
     let _ = cluster.put(victim, "k", "after").await;
 }
 
@@ -193,7 +189,7 @@ async fn the_scrub_finds_damage_that_nobody_reads() {
     let revision = server.put("k", "v").await;
     let server = server.restart().await;
     server.disk().damage(Family::History, &change(revision));
-    until_within(Duration::from_secs(1), || server.member.node.integrity.damage().is_some()).await;
+    until_within(Duration::from_secs(1), || server.node.integrity.damage().is_some()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -300,13 +296,13 @@ async fn lagging_members_are_not_considered_corrupt() {
         last = cluster.put(leader, &format!("k{n}"), "v").await.unwrap();
     }
     let [equal, ..] = compared(&cluster, leader);
-    compact(&cluster, leader, last).await;
+    compact(cluster.channel(leader), last).await;
     until(|| compared(&cluster, leader)[1] >= 2).await;
     assert_eq!(compared(&cluster, leader)[0], equal, "a comparison without one member is incomplete");
     cluster.network.set_reachable(behind, &others, true);
     // Two comparisons are made: one at the latest revision, and one at the compacted revision.
     until(|| compared(&cluster, leader)[0] >= equal + 2).await;
-    // A member that can't write still answers, but makes no progress.
+    // A member that can't write still responds, but makes no progress.
     let [equal, in_part, _] = compared(&cluster, leader);
     cluster.disks(behind).log.fail_sync(0, std::io::ErrorKind::Other);
     cluster.put(leader, "k", "v").await.unwrap();
@@ -332,7 +328,7 @@ async fn members_are_compared_once_for_each_compaction() {
     sleep(3 * PERIOD).await;
     assert_eq!(compared(&cluster, leader), [0, 0, 0], "nothing is compacted");
     for (revision, times) in [(3, 1), (5, 2)] {
-        compact(&cluster, leader, revision).await;
+        compact(cluster.channel(leader), revision).await;
         sleep(4 * PERIOD).await;
         assert_eq!(compared(&cluster, leader), [times, 0, 0]);
     }
@@ -340,7 +336,7 @@ async fn members_are_compared_once_for_each_compaction() {
     cluster.corrupt(victim, 4);
     sleep(2 * PERIOD).await;
     assert!(!has_diverged(&cluster, victim), "the damage is found only after the next compaction");
-    compact(&cluster, leader, 6).await;
+    compact(cluster.channel(leader), 6).await;
     until(|| has_diverged(&cluster, victim)).await;
 }
 
@@ -359,7 +355,7 @@ async fn a_member_with_different_data_does_not_serve_clients() {
     cluster.kill(victim).await;
     let led = cluster.until_leader(&others).await;
     cluster.put(led, "k3", "v").await.unwrap();
-    compact(&cluster, led, last).await;
+    compact(cluster.channel(led), last).await;
     cluster.restart(victim).await;
     cluster.until_caught_up(victim, led).await;
 

@@ -12,7 +12,8 @@ use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::{ReplicationRequest, ReplicationResponse};
 use stentor_state::version::SUPPORTED;
 
-use crate::history::value_at;
+use crate::harness::compact;
+use crate::harness::history::value_at;
 
 #[tokio::test(start_paused = true)]
 async fn all_members_have_the_same_history() {
@@ -39,7 +40,7 @@ async fn a_forced_member_keeps_the_history_that_its_bump_compacts() {
     let mut cluster = TestCluster::start(3, &["--history-retention=1h"]).await;
     let first = cluster.put(1, "k", "a").await.unwrap();
     let second = cluster.put(1, "k", "b").await.unwrap();
-    cluster.kv(1).compact(CompactionRequest { revision: second, physical: true }).await.unwrap();
+    compact(cluster.channel(1), second).await;
     for member in [2, 3, 1] {
         cluster.stop(member).await;
     }
@@ -60,9 +61,9 @@ async fn every_member_reports_one_that_is_down_and_behind() {
         cluster.put(leader, "k", "v").await.unwrap();
     }
     for asked in [1, 2] {
-        let answer =
+        let response =
             IntrospectionClient::new(cluster.channel(asked)).replication(ReplicationRequest { details: true }).await;
-        let ReplicationResponse { members, lineage_id, cluster_version, .. } = answer.unwrap().into_inner();
+        let ReplicationResponse { members, lineage_id, cluster_version, .. } = response.unwrap().into_inner();
         assert_eq!((lineage_id, cluster_version), (cluster.member(leader).node.view().lineage().id, SUPPORTED));
         assert_eq!(members.len(), 3);
         for member in members {

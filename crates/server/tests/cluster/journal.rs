@@ -28,15 +28,15 @@ use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 use stentor_relay::requests::Requests;
 use stentor_relay::{Relay, RelayMetrics, Source};
 use stentor_server::config::Config;
-use stentor_server::instance::Instance;
+use stentor_server::member::Member;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use super::leader::{ask, with_leader};
 use super::leases::{grant_many, keep_alive, leases, renew_many};
-use crate::auth::{log_in, set_up};
+use crate::harness::auth::{log_in, set_up};
+use crate::harness::history::value_at;
 use crate::harness::{TIMEOUT, get, put, refused, until};
-use crate::history::value_at;
 use crate::watch::client::{Watching, everything, from, with_notes};
 
 const MEMBERS: [usize; 3] = [1, 2, 3];
@@ -320,14 +320,14 @@ async fn a_loss_is_found_after_its_rows_were_trimmed() {
     let mut cluster = TestCluster::start_on_journal(&database, 1, &["--snapshot-count=10"]).await;
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
-    let start = |seed| Instance::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);
-    let witness = start(101).await.unwrap();
-    witness.member.node.leadership.caught_up().await.unwrap();
+    let start = |seed| Member::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);
+    let observer = start(101).await.unwrap();
+    observer.node.leadership.caught_up().await.unwrap();
     database.set_replication(Replication::Lagging);
     let lost = cluster.put(1, "k", "lost").await.unwrap();
-    until(|| witness.member.node.view().revision().get() == lost).await;
+    until(|| observer.node.view().revision().get() == lost).await;
     cluster.kill(1).await;
-    witness.stop().await;
+    observer.stop().await;
     disks.close();
     let position = database.with_tables(|tables| *tables.rows.keys().last().unwrap());
 
@@ -338,8 +338,8 @@ async fn a_loss_is_found_after_its_rows_were_trimmed() {
         assert!(cluster.put(1, "k", &"v".repeat(1_000)).await.unwrap() < 1_000, "the journal is never trimmed");
         sleep(Duration::from_millis(200)).await;
     }
-    let witness = start(102).await.unwrap();
-    let halt = timeout(TIMEOUT, witness.member.node.writes.failed()).await.unwrap();
+    let observer = start(102).await.unwrap();
+    let halt = timeout(TIMEOUT, observer.node.writes.failed()).await.unwrap();
     assert!(matches!(halt, Halt::Journal(_)), "{halt}");
     assert!(database.with_tables(|tables| tables.head.as_ref().is_some_and(|head| head.is_lost)));
 }
@@ -351,7 +351,7 @@ async fn members_of_a_restored_cluster_can_start_together() {
     let saved = old.put("k", "saved").await;
     let database = Service::new();
     let environment = |seed| Setup::new(&[]).with_seed(seed).environment();
-    stentor_node::journal::restore(old.member.node.store(), &*database.connect(), &environment(100)).await.unwrap();
+    stentor_node::journal::restore(old.node.store(), &*database.connect(), &environment(100)).await.unwrap();
     let start = async |seed| {
         let connection = database.connect();
         // Otherwise the first member would be ready before the second has begun.
@@ -359,12 +359,12 @@ async fn members_of_a_restored_cluster_can_start_together() {
         connection.set_fates(move || Fate { there: delay, back: delay, mishap: None });
         let mut config = Config::from_flags(&[]).unwrap();
         config.use_database(connection);
-        let instance = Instance::start(&Disks::new(), &config, environment(seed), None, &|it| it).await.unwrap();
-        timeout(TIMEOUT, instance.member.node.leadership.caught_up()).await.unwrap().unwrap();
-        instance
+        let member = Member::start(&Disks::new(), &config, environment(seed), None, &|it| it).await.unwrap();
+        timeout(TIMEOUT, member.node.leadership.caught_up()).await.unwrap().unwrap();
+        member
     };
-    for instance in futures::future::join_all([101, 102].map(start)).await {
-        let view = instance.member.node.view();
+    for member in futures::future::join_all([101, 102].map(start)).await {
+        let view = member.node.view();
         assert!(view.revision().get() > saved && view.keys() == 1);
     }
 }
@@ -379,9 +379,9 @@ async fn members_leave_an_emptied_database_alone_until_it_is_restored() {
         let mut config = Config::from_flags(flags).unwrap();
         config.use_database(database.connect());
         let environment = Setup::new(&[]).with_seed(101).environment();
-        assert!(timeout(TIMEOUT, Instance::start(&Disks::new(), &config, environment, None, &|it| it)).await.is_err());
+        assert!(timeout(TIMEOUT, Member::start(&Disks::new(), &config, environment, None, &|it| it)).await.is_err());
     }
-    assert!(database.with_tables(|tables| tables.head.is_none() && tables.present.is_empty()));
+    assert!(database.with_tables(|tables| tables.head.is_none() && tables.heartbeats.is_empty()));
     assert!(cluster.http(2, "/readyz").await.contains("has no journal"));
 
     database.restore(dump);
@@ -439,7 +439,7 @@ async fn renewals_add_no_rows_that_a_failover_could_lose() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_letter_is_repeated_soon() {
+async fn a_lost_message_is_repeated_soon() {
     let (cluster, database) = start(&[]).await;
     leases(&cluster, 1).lease_grant(LeaseGrantRequest { id: 7, ttl: 2 }).await.unwrap();
     let follower = cluster.others(cluster.until_leader(&MEMBERS).await)[0];
@@ -499,7 +499,7 @@ async fn a_start_waits_for_the_database_unless_that_refuses_it() {
     let disks = Disks::new();
     let mut config = Config::from_flags(&[]).unwrap();
     config.use_database(database.connect());
-    let start = |seed| Instance::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);
+    let start = |seed| Member::start(&disks, &config, Setup::new(&[]).with_seed(seed).environment(), None, &|it| it);
 
     database.set_outage(Some(ErrorKind::Refused));
     assert_eq!(start(1).await.err().unwrap().kind(), stentor_server::ErrorKind::Settings);
@@ -507,7 +507,7 @@ async fn a_start_waits_for_the_database_unless_that_refuses_it() {
     let mut starting = start(2);
     assert!(timeout(TIMEOUT, &mut starting).await.is_err());
     database.set_outage(None);
-    starting.await.unwrap().member.node.leadership.caught_up().await.unwrap();
+    starting.await.unwrap().node.leadership.caught_up().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

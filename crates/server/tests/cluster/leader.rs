@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 use tokio::time::{Duration, Instant, sleep_until};
 use tonic::Request;
 
-use crate::harness::{get, put, refused, until};
+use crate::harness::{get, put, refused, status, until};
 use crate::watch::client::{self, Watching};
 
 /// Creates a request that requires a member with a leader.
@@ -83,7 +83,7 @@ async fn clients_that_require_a_leader_receive_an_error_without_one() {
     let took = begun.elapsed();
     assert!(took >= 3 * std::time::Duration::from_millis(271) && took < std::time::Duration::from_secs(3), "{took:?}");
     refused(cluster.kv(alone).put(with_leader(put("k", "v"))).await, EtcdError::NoLeader);
-    let status = MaintenanceClient::new(cluster.channel(alone)).status(StatusRequest {}).await.unwrap().into_inner();
+    let status = status(cluster.channel(alone)).await;
     assert_eq!((status.leader, &status.errors[..]), (0, &[EtcdError::NoLeader.text().to_owned()][..]));
 
     // Clients without this requirement continue when there is a leader again.

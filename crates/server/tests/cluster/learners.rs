@@ -6,15 +6,14 @@ use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
-use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
-    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberUpdateRequest, RangeRequest, StatusRequest,
+    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberUpdateRequest, RangeRequest,
 };
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::harness::{TIMEOUT, get, prefixed, put, refused, until};
+use crate::harness::{TIMEOUT, get, prefixed, put, refused, status, until};
 use crate::watch::client::{self, Watching};
 
 /// Promotes a learner as soon as it has caught up.
@@ -55,7 +54,7 @@ async fn growing_by_learners_never_blocks_writes() {
     stop.cancel();
     let (longest, count) = writing.await.unwrap();
     // The heartbeat interval is 29 ms, and the election timeout is 271 ms.
-    assert!(longest < Duration::from_millis(60), "{longest:?} without an answer");
+    assert!(longest < Duration::from_millis(60), "{longest:?} without a response");
     for number in [1, 2, 3] {
         assert_eq!(cluster.list(number, false).await.kvs.len(), count);
     }
@@ -94,7 +93,7 @@ async fn learners_serve_few_calls() {
     assert_eq!(cluster.list(learner, true).await.kvs.len(), 1);
     // Operators find the learner through the other members, and can see its progress.
     until(|| cluster.member(1).node.view().members().iter().all(|member| !member.client_urls.is_empty())).await;
-    let status = MaintenanceClient::new(cluster.channel(learner)).status(StatusRequest {}).await.unwrap().into_inner();
+    let status = status(cluster.channel(learner)).await;
     assert!(status.is_learner && status.raft_applied_index >= 2, "{status:?}");
     cluster.put(1, "k2", "v").await.unwrap();
     promote(&cluster, learner).await;
@@ -158,8 +157,8 @@ async fn updating_peer_urls_keeps_a_learner_a_learner() {
     cluster.until_caught_up(learner, 1).await;
     let id = cluster.id(learner);
     let update = MemberUpdateRequest { id, peer_ur_ls: vec![format!("http://other:{learner}")] };
-    let answer = cluster.membership(1).member_update(update).await.unwrap().into_inner();
-    let updated = answer.members.iter().find(|member| member.id == id).unwrap();
+    let response = cluster.membership(1).member_update(update).await.unwrap().into_inner();
+    let updated = response.members.iter().find(|member| member.id == id).unwrap();
     assert!(updated.is_learner && updated.peer_ur_ls[0].contains("other"), "{updated:?}");
     cluster.put(1, "k", "v").await.unwrap();
     for number in [1, learner] {

@@ -22,8 +22,8 @@ pub(super) fn leases(cluster: &TestCluster, number: usize) -> LeaseClient<Channe
 
 pub(super) async fn keep_alive(cluster: &TestCluster, number: usize, id: i64) -> i64 {
     let requests = tokio_stream::once(LeaseKeepAliveRequest { id });
-    let mut answers = leases(cluster, number).lease_keep_alive(requests).await.unwrap().into_inner();
-    answers.message().await.unwrap().unwrap().ttl
+    let mut responses = leases(cluster, number).lease_keep_alive(requests).await.unwrap().into_inner();
+    responses.message().await.unwrap().unwrap().ttl
 }
 
 async fn time_to_live(cluster: &TestCluster, number: usize, id: i64) -> i64 {
@@ -62,10 +62,10 @@ pub(crate) async fn grant_many(client: LeaseClient<Channel>) {
 pub(crate) async fn renew_many(mut client: LeaseClient<Channel>) {
     let begun = Instant::now();
     let requests = stream::iter(1..=50_000).map(|id| LeaseKeepAliveRequest { id });
-    let mut answers = client.lease_keep_alive(requests).await.unwrap().into_inner();
+    let mut responses = client.lease_keep_alive(requests).await.unwrap().into_inner();
     for id in 1..=50_000 {
-        let answer = answers.message().await.unwrap().unwrap();
-        assert_eq!((answer.id, answer.ttl), (id, if id % 100 == 0 { 1_000 + id / 100 } else { 0 }));
+        let response = responses.message().await.unwrap().unwrap();
+        assert_eq!((response.id, response.ttl), (id, if id % 100 == 0 { 1_000 + id / 100 } else { 0 }));
         assert!(begun.elapsed() < Duration::from_secs(10) / 3, "only {id} were renewed in time");
     }
 }
@@ -169,12 +169,12 @@ async fn a_leader_with_a_stalled_disk_expires_and_renews_no_leases() {
     let mut kv = cluster.kv(old);
     let stuck = tokio::spawn(async move { kv.put(put("k-stuck", "v")).await });
     until(|| cluster.stall(old).is_blocking()).await;
-    // This request goes to the old leader, which accepts it but doesn't answer.
+    // This request goes to the old leader, which accepts it but doesn't respond.
     let early = keep_alive(&cluster, others[0], 7);
     let (new, early) = tokio::join!(cluster.until_leader(&others), early);
     assert_eq!(early, TTL);
     let renewal = timeout(Duration::from_millis(500), keep_alive(&cluster, old, 7)).await;
-    assert!(renewal.is_err(), "a member without a majority answered {renewal:?}");
+    assert!(renewal.is_err(), "a member without a majority returned {renewal:?}");
     while granted.elapsed() < Duration::from_secs(TTL as u64 + 2) {
         assert_eq!(keep_alive(&cluster, others[0], 7).await, TTL);
         sleep(Duration::from_millis(100)).await;

@@ -1,4 +1,4 @@
-//! The service Lock in a cluster: callers keep waiting while there is no leader, and a lost answer leaves no lock
+//! The service Lock in a cluster: callers keep waiting while there is no leader, and a lost response leaves no lock
 //! behind.
 
 use std::time::Duration;

@@ -54,10 +54,10 @@ async fn a_member_that_lost_its_data_does_not_start_as_new() {
     cluster.kill(1).await;
     assert!(!cluster.may_start_as_new(3).await, "one member that knows this one is sufficient");
     cluster.kill(2).await;
-    assert!(cluster.may_start_as_new(3).await, "a new cluster may start if no other member answers");
+    assert!(cluster.may_start_as_new(3).await, "a new cluster may start if no other member responds");
 }
 
-/// The member doesn't know the leader's address, and must answer the leader to receive the entry that contains it.
+/// The member doesn't know the leader's address, and must respond to the leader to receive the entry that contains it.
 #[tokio::test(start_paused = true)]
 async fn a_returning_member_catches_up_from_an_unknown_leader() {
     let mut cluster = TestCluster::start(3, &["--strict-reconfig-check=false"]).await;
@@ -126,7 +126,7 @@ async fn concurrent_changes_that_endanger_the_majority_are_refused() {
     }
     let (added, others): (Vec<_>, Vec<_>) = calls.join_all().await.into_iter().partition(Result::is_ok);
     assert_eq!((added.len(), others.len()), (2, 1));
-    others.into_iter().for_each(|answer| refused(answer, EtcdError::MemberNotEnoughStarted));
+    others.into_iter().for_each(|response| refused(response, EtcdError::MemberNotEnoughStarted));
     assert_eq!(cluster.member(1).node.view().members().voters().count(), 5);
 }
 
@@ -186,8 +186,8 @@ async fn updated_peer_urls_are_used() {
     let id = cluster.id(2);
     // This is the same address under another name.
     let update = MemberUpdateRequest { id, peer_ur_ls: vec!["http://other:2".to_owned()] };
-    let answer = cluster.membership(3).member_update(update).await.unwrap().into_inner();
-    let urls = answer.members.iter().find(|member| member.id == id).map(|member| &member.peer_ur_ls[..]);
+    let response = cluster.membership(3).member_update(update).await.unwrap().into_inner();
+    let urls = response.members.iter().find(|member| member.id == id).map(|member| &member.peer_ur_ls[..]);
     assert_eq!(urls, Some(&["http://other:2".to_owned()][..]));
     let taken = MemberUpdateRequest { id, peer_ur_ls: vec!["http://m1:1".to_owned()] };
     refused(cluster.membership(1).member_update(taken).await, EtcdError::PeerURLExist);

@@ -53,14 +53,14 @@ async fn traffic_between_members_is_counted() {
     let other = leader % 3 + 1;
     let to = |what: &str| format!("etcd_network_peer_{what}{{To=\"{:x}\"}}", cluster.id(other));
     let (sent, failed) = (to("sent_bytes_total"), to("sent_failures_total"));
-    let answers = to("round_trip_time_seconds_count");
+    let responses = to("round_trip_time_seconds_count");
     let received = format!("etcd_network_peer_received_bytes_total{{From=\"{:x}\"}}", cluster.id(leader));
     let before = (cluster.metric(leader, &sent).unwrap(), cluster.metric(other, &received).unwrap());
     cluster.put(leader, "k", &"v".repeat(10_000)).await.unwrap();
     cluster.until_caught_up(other, leader).await;
     assert!(cluster.metric(leader, &sent).unwrap() >= before.0 + 10_000.0);
     assert!(cluster.metric(other, &received).unwrap() >= before.1 + 10_000.0);
-    cluster.until_metric(leader, &answers, |value| value >= Some(2.0)).await;
+    cluster.until_metric(leader, &responses, |value| value >= Some(2.0)).await;
     let failures = cluster.metric(leader, &failed);
     cluster.kill(other).await;
     cluster.until_metric(leader, &failed, |value| value > failures).await;

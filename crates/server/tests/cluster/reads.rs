@@ -41,7 +41,7 @@ impl Number {
         for number in 1_u64.. {
             let member = number as usize % members.len();
             let written = timeout(Duration::from_secs(1), members[member].txn(raise(number))).await;
-            if written.is_ok_and(|answer| answer.is_ok()) {
+            if written.is_ok_and(|response| response.is_ok()) {
                 self.0.fetch_max(number, Ordering::SeqCst);
             }
             // Paused time advances only when all tasks are idle.
@@ -52,8 +52,8 @@ impl Number {
     async fn read(self, mut member: KvClient<Channel>, reads: Arc<AtomicU64>) {
         loop {
             let least = self.0.load(Ordering::SeqCst);
-            if let Ok(Ok(answer)) = timeout(Duration::from_secs(1), member.range(get("k"))).await {
-                let kvs = answer.into_inner().kvs;
+            if let Ok(Ok(response)) = timeout(Duration::from_secs(1), member.range(get("k"))).await {
+                let kvs = response.into_inner().kvs;
                 let found = kvs.first().map_or(0, |pair| std::str::from_utf8(&pair.value).unwrap().parse().unwrap());
                 assert!(found >= least, "{found} was read after {least} was acknowledged");
                 reads.fetch_add(1, Ordering::Relaxed);
@@ -108,7 +108,7 @@ async fn linearizable_reads_during_a_leader_change_are_not_stale() {
     assert!(unheard > 0, "no leader was replaced while it was isolated");
 }
 
-/// New proposals arrive before the previous ones are answered; reads must not wait for a pause.
+/// New proposals arrive before the previous ones are acknowledged; reads must not wait for a pause.
 #[tokio::test(start_paused = true)]
 async fn linearizable_reads_are_served_under_continuous_writes() {
     const WRITERS: u64 = 64;

@@ -24,7 +24,7 @@ const KEYS: usize = 20;
 async fn started<const N: usize>() -> (TestCluster, [usize; N]) {
     let cluster = TestCluster::start(N, &[]).await;
     let all = cluster.members();
-    let knows_all = |number: &usize| cluster.member(*number).node.view().members().iter().all(|m| m.held_index > 0);
+    let knows_all = |number: &usize| cluster.member(*number).node.view().members().iter().all(|m| m.durable_index > 0);
     until(|| N == 1 || all.iter().all(knows_all)).await;
     let leader = cluster.until_leader(&all).await;
     (cluster, std::array::from_fn(|n| (leader - 1 + n) % N + 1))
@@ -142,7 +142,7 @@ async fn a_member_with_an_older_copy_of_its_data_never_votes() {
     cluster.stop(b).await;
     let older = copy(&cluster, b);
     cluster.restart(b).await;
-    until(|| cluster.member(c).node.view().members().get(id).unwrap().held_index > last).await;
+    until(|| cluster.member(c).node.view().members().get(id).unwrap().durable_index > last).await;
     assert_loss_is_noticed(cluster, [a, b, c], older).await;
 }
 
@@ -280,7 +280,7 @@ async fn a_learner_is_repaired() {
     write(&cluster, a).await;
     let learner = cluster.add_and_join(true).await.unwrap();
     let id = cluster.id(learner);
-    until(|| cluster.member(a).node.view().members().get(id).unwrap().held_index > 0).await;
+    until(|| cluster.member(a).node.view().members().get(id).unwrap().durable_index > 0).await;
     cluster.kill(learner).await;
     cluster.set_disks(learner, Disks::new());
     cluster.restart(learner).await;

@@ -6,7 +6,7 @@ use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Batch, Durability, Family};
 use stentor_node::{Halt, StartError};
 use stentor_server::config::Config;
-use stentor_server::instance::Instance;
+use stentor_server::member::Member;
 use stentor_state::version::SUPPORTED;
 use tonic::Code;
 
@@ -27,7 +27,7 @@ async fn install(cluster: &mut TestCluster, number: usize, version: u32) {
 /// Asserts that this program refuses the disks as too new, which is no damage.
 fn assert_too_new(disks: &Disks, detail: &str) {
     let config = Config::from_flags(&[]).unwrap();
-    let refusal = Instance::new(disks.storage().unwrap(), &config, Setup::new(&[]).environment()).err().unwrap();
+    let refusal = Member::new(disks.storage().unwrap(), &config, Setup::new(&[]).environment()).err().unwrap();
     disks.close();
     let (StartError::Store(error) | StartError::Halted(Halt::Store(error))) = &refusal else {
         panic!("{refusal}");

@@ -5,10 +5,10 @@ use std::sync::mpsc;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, WatchCreateRequest};
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
 
 use super::leader::ask;
-use crate::harness::{TIMEOUT, until};
+use crate::harness::{TIMEOUT, compact, until};
 use crate::watch::client::{self, Watching};
 
 fn from(start_revision: i64) -> WatchCreateRequest {
@@ -84,7 +84,7 @@ async fn a_new_member_knows_which_watchers_have_missed_nothing() {
     let first = cluster.put(1, "gone", "v").await.unwrap();
     cluster.kv(1).delete_range(DeleteRangeRequest { key: "gone".into(), ..Default::default() }).await.unwrap();
     let revision = cluster.put(1, "k", "v").await.unwrap();
-    cluster.kv(1).compact(CompactionRequest { revision, physical: true }).await.unwrap();
+    compact(cluster.channel(1), revision).await;
     let new = cluster.add_and_join(false).await.unwrap();
     cluster.until_caught_up(new, 1).await;
     assert!(cluster.member(new).node.leadership.log_start() > 0, "the member must have received a store");

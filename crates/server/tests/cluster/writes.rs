@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::in_process::TestCluster;
+use stentor_mvcc::Hashed;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request as Op;
@@ -22,7 +23,7 @@ use crate::harness::{get, put, quick_or_full, refused, until};
 async fn are_one(cluster: &TestCluster, members: &[usize]) {
     let view = |number: usize| cluster.member(number).node.view();
     until(|| members.iter().all(|number| view(*number).applied() == view(members[0]).applied())).await;
-    let hashes: Vec<_> = members.iter().map(|number| view(*number).hash_history(0).unwrap()).collect();
+    let hashes: Vec<_> = members.iter().map(|number| view(*number).hash(Hashed::History(None)).unwrap()).collect();
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 

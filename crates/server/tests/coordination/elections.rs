@@ -29,7 +29,7 @@ async fn campaign(server: &TestMember, lease: i64, value: &str) -> Result<Leader
 
 async fn proclaim(server: &TestMember, leader: &LeaderKey, value: &str) -> Result<i64, Status> {
     let request = ProclaimRequest { leader: Some(leader.clone()), value: value.to_owned().into() };
-    client(server).proclaim(request).await.map(|answer| revision(answer.into_inner().header))
+    client(server).proclaim(request).await.map(|response| revision(response.into_inner().header))
 }
 
 async fn resign(server: &TestMember, leader: &LeaderKey) {
@@ -37,7 +37,7 @@ async fn resign(server: &TestMember, leader: &LeaderKey) {
 }
 
 async fn leader(server: &TestMember) -> Result<String, Status> {
-    client(server).leader(LeaderRequest { name: "e".into() }).await.map(|answer| value(&answer.into_inner()))
+    client(server).leader(LeaderRequest { name: "e".into() }).await.map(|response| value(&response.into_inner()))
 }
 
 fn value(response: &LeaderResponse) -> String {

@@ -29,7 +29,7 @@ async fn a_client_that_disconnects_leaves_the_queue() {
         until(|| queue(&server, "l") == ["l/1"]).await;
     }
     // A lease that was granted for the call is gone as well.
-    until(|| server.member.node.view().leases().len() == 3).await;
+    until(|| server.node.view().leases().len() == 3).await;
     server.stop().await;
 }
 

@@ -17,8 +17,8 @@ async fn a_lock_is_a_key_with_the_id_of_its_lease() {
         server.grant(lease, 60).await;
         let name = key.rsplit_once('/').unwrap().0;
         let request = LockRequest { name: name.to_owned().into(), lease };
-        let answer = LockClient::new(server.channel()).lock(request).await.unwrap().into_inner();
-        assert_eq!((&answer.key[..], revision(answer.header)), (key.as_bytes(), server.revision()));
+        let response = LockClient::new(server.channel()).lock(request).await.unwrap().into_inner();
+        assert_eq!((&response.key[..], revision(response.header)), (key.as_bytes(), server.revision()));
         let [pair] = &pairs(&server, name)[..] else { panic!("{key} is alone") };
         assert_eq!((pair.lease, &pair.value[..], pair.version), (lease, &b""[..], 1));
     }

@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 
 use crate::harness::{TestMember, until};
 
-/// The answer to a call that waits in a queue: the caller's key.
+/// The response to a call that waits in a queue: the caller's key.
 type Waiting = JoinHandle<Result<String, Status>>;
 
 fn text(bytes: &[u8]) -> String {
@@ -26,7 +26,7 @@ fn text(bytes: &[u8]) -> String {
 /// Calls Lock on a connection of its own.
 async fn lock(channel: Channel, name: &str, lease: i64) -> Result<String, Status> {
     let request = LockRequest { name: name.to_owned().into(), lease };
-    LockClient::new(channel).lock(request).await.map(|answer| text(&answer.into_inner().key))
+    LockClient::new(channel).lock(request).await.map(|response| text(&response.into_inner().key))
 }
 
 /// Calls Lock, and returns when the caller has joined the queue.
@@ -55,7 +55,7 @@ fn queue(server: &TestMember, name: &str) -> Vec<String> {
 }
 
 fn pairs(server: &TestMember, name: &str) -> Vec<KeyValue> {
-    let mut pairs = server.member.node.view().range(&crate::harness::prefixed(&format!("{name}/"))).unwrap().kvs;
+    let mut pairs = server.node.view().range(&crate::harness::prefixed(&format!("{name}/"))).unwrap().kvs;
     pairs.sort_by_key(|pair| pair.create_revision);
     pairs
 }

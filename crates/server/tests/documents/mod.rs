@@ -1,5 +1,6 @@
 //! Checks that the tests which docs/guarantees.md and docs/development/testing.md refer to exist.
 
+mod endpoints;
 mod links;
 
 use std::collections::BTreeMap;

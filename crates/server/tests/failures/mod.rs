@@ -80,7 +80,7 @@ async fn after_a_disk_failure_reads_continue_and_a_restart_keeps_acknowledged_wr
         kv.delete_range(DeleteRangeRequest { key: "k01".into(), ..Default::default() }).await.unwrap_err();
         kv.compact(CompactionRequest { revision: 5, physical: false }).await.unwrap_err();
         let physical = kv.compact(CompactionRequest { revision: 5, physical: true });
-        timeout(TIMEOUT, physical).await.expect("a physical one is answered too").unwrap_err();
+        timeout(TIMEOUT, physical).await.expect("a physical one returns too").unwrap_err();
 
         // Reads return the previous state, with a matching revision.
         let list = kv.range(prefixed("k")).await.unwrap().into_inner();
@@ -222,8 +222,8 @@ async fn every_write_of_a_failed_batch_returns_an_error() {
         let mut kv = kv.clone();
         async move { kv.put(put(&format!("{n}"), "")).await }
     });
-    let answers = timeout(TIMEOUT, futures::future::join_all(writes)).await.unwrap();
-    assert!(answers.iter().all(Result::is_err));
+    let responses = timeout(TIMEOUT, futures::future::join_all(writes)).await.unwrap();
+    assert!(responses.iter().all(Result::is_err));
     let server = server.crash().await;
     assert_eq!(server.revision(), 2);
 }
@@ -238,11 +238,11 @@ async fn a_failing_physical_compaction_returns_an_error() {
     let now = server.revision();
     let mut kv = server.kv();
     let physical = tokio::spawn(async move { kv.compact(CompactionRequest { revision: now, physical: true }).await });
-    crate::harness::until(|| server.member.node.view().compacted().is_some_and(|r| r.get() == now)).await;
+    crate::harness::until(|| server.node.view().compacted().is_some_and(|r| r.get() == now)).await;
     server.disk().fail_next_write(Fault::Io);
     let told = timeout(Duration::from_secs(60), physical).await.expect("waits for ever").unwrap().unwrap_err();
     assert!(told.message().contains("restart"), "{told:?}");
     let server = server.crash().await;
     assert_eq!(server.kv().range(get("k")).await.unwrap().into_inner().kvs[0].value, "199");
-    crate::harness::until(|| server.member.node.store().compaction_finished().get() == now).await;
+    crate::harness::until(|| server.node.store().compaction_finished().get() == now).await;
 }

@@ -36,7 +36,7 @@ impl Response {
     }
 
     async fn more(&mut self) {
-        let read = timeout(TIMEOUT, self.pipe.read_buf(&mut self.received)).await.expect("no answer");
+        let read = timeout(TIMEOUT, self.pipe.read_buf(&mut self.received)).await.expect("no response");
         assert_ne!(read.unwrap(), 0, "the connection was closed");
     }
 

@@ -54,7 +54,7 @@ async fn stalled_watchers_hold_only_a_part_of_a_large_revision() {
         watches.push(Response::to(&server, "POST /v3/watch", &[], WATCH).await);
         settle().await;
     }
-    let held = metric(&server, "stentor_unsent_answer_bytes").await;
+    let held = metric(&server, "stentor_unsent_response_bytes").await;
     assert!((CLIENTS * VALUE_BYTES..CLIENTS * KEYS * VALUE_BYTES / 2).contains(&held), "{held}");
     // While there was plenty of memory, the revision was kept in one chunk.
     for (mut watch, is_whole) in [(watches.remove(0), true), (watches.pop().unwrap(), false)] {
@@ -75,7 +75,7 @@ async fn a_large_revision_passes_through_a_websocket_in_pieces() {
     let (mut socket, _) = client_async("ws://localhost/v3/watch", server.pipe()).await.unwrap();
     socket.send(Message::text(format!("{WATCH}{}", " ".repeat(300_000)))).await.unwrap();
     settle().await;
-    let held = metric(&server, "stentor_unsent_answer_bytes").await;
+    let held = metric(&server, "stentor_unsent_response_bytes").await;
     assert!((VALUE_BYTES..8 * VALUE_BYTES).contains(&held), "{held}");
     assert!(metric(&server, "stentor_unfinished_request_bytes").await > 300_000, "the buffer for requests has grown");
     socket.next().await.unwrap().unwrap();
@@ -101,12 +101,12 @@ async fn a_large_revision_is_one_server_sent_event_or_one_poll() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_answer_of_a_transaction_keeps_its_share_until_it_is_read() {
+async fn the_response_of_a_transaction_keeps_its_share_until_it_is_read() {
     let server = filled().await;
     let txn = r#"{"success":[{"request_range":{"key":"aw==","range_end":"bA=="}}]}"#;
     let mut response = Response::to(&server, "POST /v3/kv/txn", &[], txn).await;
     settle().await;
-    assert!(server.member.node.reads.admission().in_flight_bytes() > 0, "the whole answer was converted");
+    assert!(server.node.reads.admission().in_flight_bytes() > 0, "the whole response was converted");
     assert_eq!(count(&response.body().await, "/responses/0/response_range/kvs"), KEYS);
 }
 

@@ -2,7 +2,6 @@
 
 mod browsers;
 #[cfg(unix)]
-mod guide;
 mod http;
 mod memory;
 mod streams;
@@ -22,39 +21,39 @@ fn without_ids(json: &str) -> String {
     format!("{before}IDS{}", without_ids(&ids[end..]))
 }
 
-/// Returns whether etcd's answer is a JSON syntax error, because the wording differs.
-fn is_malformed(answer: &str) -> bool {
-    ["\"proto: ", "\"invalid character ", "\"unexpected EOF"].iter().any(|text| answer.contains(text))
+/// Returns whether etcd's response is a JSON syntax error, because the wording differs.
+fn is_malformed(response: &str) -> bool {
+    ["\"proto: ", "\"invalid character ", "\"unexpected EOF"].iter().any(|text| response.contains(text))
 }
 
-/// Successful answers are the same byte for byte. Errors have the field `error` in addition, which clients of etcd 3.5
+/// Successful responses are the same byte for byte. Errors have the field `error` in addition, which clients of etcd 3.5
 /// read.
 #[tokio::test(start_paused = true)]
-async fn answers_are_those_of_etcd() {
+async fn responses_are_those_of_etcd() {
     let server = TestMember::start(&[]).await;
-    let mut answers = 0;
+    let mut responses = 0;
     let mut errors = 0;
     for case in include_str!("etcd-3.7.txt").split("\n\n").skip(1) {
         let (request, expected) = case.split_once('\n').unwrap();
         let (path, body) = request.strip_prefix("POST ").unwrap().split_once(' ').unwrap();
-        let (status, answer) = post(&server, path, body).await;
+        let (status, response) = post(&server, path, body).await;
         let lines: Vec<_> = expected.lines().map(|line| line.split_once(' ').unwrap()).collect();
-        assert_eq!(lines[0].0.parse(), Ok(status), "{request}\n{answer}");
+        assert_eq!(lines[0].0.parse(), Ok(status), "{request}\n{response}");
         if status == 200 {
             let expected: Vec<_> = lines.iter().map(|(_, line)| *line).collect();
-            assert_eq!(without_ids(answer.trim_end()), expected.join("\n"), "{request}");
-            answers += 1;
+            assert_eq!(without_ids(response.trim_end()), expected.join("\n"), "{request}");
+            responses += 1;
         } else {
-            let (expected, answer): (Value, Value) =
-                (serde_json::from_str(lines[0].1).unwrap(), serde_json::from_str(&answer).unwrap());
-            assert_eq!((&answer["code"], &answer["error"]), (&expected["code"], &answer["message"]), "{request}");
+            let (expected, response): (Value, Value) =
+                (serde_json::from_str(lines[0].1).unwrap(), serde_json::from_str(&response).unwrap());
+            assert_eq!((&response["code"], &response["error"]), (&expected["code"], &response["message"]), "{request}");
             if !is_malformed(lines[0].1) {
-                assert_eq!(answer["message"], expected["message"], "{request}");
+                assert_eq!(response["message"], expected["message"], "{request}");
             }
             errors += 1;
         }
     }
-    assert!(answers > 60 && errors > 40, "{answers} answers and {errors} errors");
+    assert!(responses > 60 && errors > 40, "{responses} responses and {errors} errors");
     server.stop().await;
 }
 
@@ -123,9 +122,9 @@ async fn calls_pass_the_interceptor_metrics_and_limits() {
     server.stop().await;
 }
 
-/// A large answer is converted while it is sent, so its length is unknown.
+/// A large response is converted while it is sent, so its length is unknown.
 #[tokio::test(start_paused = true)]
-async fn large_answers_are_complete() {
+async fn large_responses_are_complete() {
     let server = TestMember::start(&[]).await;
     let value = "v".repeat(300_000);
     for number in 0..10 {
@@ -133,9 +132,9 @@ async fn large_answers_are_complete() {
     }
     let mut response = Response::to(&server, "POST /v3/kv/range", &[], r#"{"key":"aw==","range_end":"bA=="}"#).await;
     assert_eq!(response.headers["transfer-encoding"], "chunked");
-    let answer: Value = serde_json::from_str(&response.body().await).unwrap();
-    assert_eq!((&answer["count"], answer["kvs"].as_array().unwrap().len()), (&"10".into(), 10));
+    let body: Value = serde_json::from_str(&response.body().await).unwrap();
+    assert_eq!((&body["count"], body["kvs"].as_array().unwrap().len()), (&"10".into(), 10));
     let encoded = "dnZ2".repeat(100_000);
-    assert!(answer["kvs"].as_array().unwrap().iter().all(|pair| pair["value"] == encoded.as_str()));
+    assert!(body["kvs"].as_array().unwrap().iter().all(|pair| pair["value"] == encoded.as_str()));
     server.stop().await;
 }

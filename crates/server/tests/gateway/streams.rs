@@ -80,7 +80,7 @@ async fn a_deadline_ends_a_stream_with_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn malformed_requests_are_answered() {
+async fn malformed_requests_get_a_response() {
     let server = TestMember::start(&[]).await;
     for (path, body) in [("/v3/watch", r#"{"create_request":{"key":5}}"#), ("/v3/lease/keepalive", "{")] {
         let (status, body) = post(&server, path, body).await;
@@ -104,7 +104,7 @@ async fn text(socket: &mut WebSocketStream<DuplexStream>) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn websockets_carry_requests_and_answers() {
+async fn websockets_carry_requests_and_responses() {
     let server = TestMember::start(&[]).await;
     let mut socket = websocket(&server, "/v3/watch", "Bearer, token").await;
     for (id, watch_id) in ["", r#""watch_id":"1","#].iter().enumerate() {

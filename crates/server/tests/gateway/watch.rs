@@ -1,9 +1,9 @@
 //! `GET /watch`: server-sent events and long polling.
 
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
+use stentor_proto::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest, request_op};
 
 use super::http::Response;
-use crate::harness::{TestMember, put};
+use crate::harness::{TestMember, compact, put};
 
 async fn events(server: &TestMember, query: &str, last: Option<&str>) -> Response {
     let headers: Vec<_> = last.map(|id| ("Last-Event-ID", id)).into_iter().collect();
@@ -63,7 +63,7 @@ async fn compacted_revisions_are_reported() {
     for value in ["1", "2", "3", "4"] {
         server.put("k", value).await;
     }
-    server.kv().compact(CompactionRequest { revision: 4, physical: true }).await.unwrap();
+    compact(server.channel(), 4).await;
     let compacted = r#"{"compacted":true,"wanted_revision":2,"available_revision":4}"#;
     let mut events = events(&server, "key=k", Some("1")).await;
     assert_eq!(events.chunk().await, format!("id: 3\nevent: compacted\ndata: {compacted}\n\n"));
@@ -78,9 +78,9 @@ async fn compacted_revisions_are_reported() {
 #[tokio::test(start_paused = true)]
 async fn a_poll_returns_the_first_change() {
     let server = TestMember::start(&[]).await;
-    let (answer, _) = tokio::join!(poll(&server, "key=k&rev=2&encoding=base64"), server.put("k", "v"));
+    let (response, _) = tokio::join!(poll(&server, "key=k&rev=2&encoding=base64"), server.put("k", "v"));
     let change = r#"{"type":"put","key":"aw==","value":"dg==","version":1}"#;
-    assert_eq!(answer, (200, format!("{{\"revision\":2,\"changes\":[{change}]}}\n")));
+    assert_eq!(response, (200, format!("{{\"revision\":2,\"changes\":[{change}]}}\n")));
     server.put("k", b"\xff".to_vec()).await;
     let (_, binary) = poll(&server, "key=k&rev=3").await;
     assert!(binary.contains(r#""key":"k","value_base64":"/w==""#), "{binary}");

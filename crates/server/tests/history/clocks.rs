@@ -13,7 +13,8 @@ use stentor_proto::historypb::{Moment, ResolveRequest, Stamp};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
-use super::{RETENTION, break_config, compact, value_at};
+use super::{RETENTION, break_config, compact};
+use crate::harness::history::value_at;
 use crate::harness::{Setup, TestMember, put};
 
 const HOUR_MS: i64 = 3_600_000;
@@ -157,7 +158,7 @@ async fn a_single_clock_spoils_at_most_the_time_in_which_it_is_wrong() {
 async fn times_never_decrease_after_a_start_with_a_clock_that_is_behind() {
     let (server, offset) = start_alone(&[]).await;
     let first = server.put("k", "v").await;
-    server.member.node.local.store.flush().unwrap();
+    server.node.local.store.flush().unwrap();
     offset.store(-DAY_MS, Ordering::Relaxed);
     let server = server.restart().await;
     let second = server.put("k", "v").await;

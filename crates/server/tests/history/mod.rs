@@ -4,19 +4,19 @@ mod clocks;
 
 use std::time::Duration;
 
-use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, StatusRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use stentor_proto::historypb::history_client::HistoryClient;
 use stentor_proto::historypb::moment::At;
 use stentor_proto::historypb::{
-    BrowseRequest, ChangesRequest, DiffRequest, Moment, Position, RangeAtRequest, ResolveRequest, VersionsRequest,
+    BrowseRequest, ChangesRequest, DiffRequest, Moment, Position, ResolveRequest, VersionsRequest,
 };
 use stentor_proto::introspectionpb::introspection_client::IntrospectionClient;
 use stentor_proto::introspectionpb::{TopRequest, top_request};
 use stentor_proto::{EtcdError, KeyInterval};
-use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::Code;
 
-use crate::harness::{Setup, TestMember, get, put, refused, until};
+use crate::harness::history::value_at;
+use crate::harness::{Setup, TestMember, get, put, refused, status, until};
 
 const RETENTION: &str = "--history-retention=1h";
 
@@ -41,12 +41,6 @@ async fn break_config(server: &TestMember) {
 /// Compacts all history, and waits until its space is reclaimed.
 async fn compact(server: &TestMember) {
     server.kv().compact(CompactionRequest { revision: server.revision(), physical: true }).await.unwrap();
-}
-
-pub(crate) async fn value_at(channel: Channel, key: &'static str, at: Option<Moment>) -> Result<String, Status> {
-    let request = RangeAtRequest { key: key.into(), at, ..Default::default() };
-    let found = HistoryClient::new(channel).range_at(request).await?.into_inner();
-    Ok(String::from_utf8(found.versions[0].kv.clone().unwrap().value.into()).unwrap())
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,14 +157,14 @@ async fn the_newest_changes_come_first_and_a_diff_has_the_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_store_is_blamed_on_the_history_that_fills_it() {
+async fn history_is_named_as_the_cause_of_a_full_store() {
     let server = TestMember::start(&["--quota-backend-bytes=5000000"]).await;
     server.put("/innocent/a", vec![0; 50_000]).await;
     server.grant(1, 60).await;
     while server.kv().put(put("/hog/a", vec![0; 1_000_000])).await.is_ok() {
         server.kv().delete_range(DeleteRangeRequest { key: "/hog/a".into(), ..Default::default() }).await.unwrap();
     }
-    let used = async || server.maintenance().status(StatusRequest {}).await.unwrap().into_inner().db_size as u64;
+    let used = async || status(server.channel()).await.db_size as u64;
     let full = used().await;
     let mut history_bytes = 0;
     for exact in [false, true] {

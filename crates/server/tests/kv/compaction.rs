@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest, HashKvResponse, StatusRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest, HashKvResponse};
 
 use super::delete;
-use crate::harness::{TestMember, put, until};
+use crate::harness::{TestMember, compact, put, status, until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -14,7 +14,7 @@ async fn hash(server: &TestMember, revision: i64) -> HashKvResponse {
 }
 
 async fn in_use(server: &TestMember) -> i64 {
-    server.maintenance().status(StatusRequest {}).await.unwrap().into_inner().db_size_in_use
+    status(server.channel()).await.db_size_in_use
 }
 
 #[tokio::test(start_paused = true)]
@@ -30,12 +30,12 @@ async fn a_physical_compaction_returns_after_freeing_the_space() {
     let mut kv = server.kv();
     let half = server.revision() / 2;
     kv.compact(CompactionRequest { revision: half, physical: false }).await.unwrap();
-    let finished = server.member.node.store().compaction_finished().get();
-    assert!(finished < half, "answered before the space work: {finished}");
+    let finished = server.node.store().compaction_finished().get();
+    assert!(finished < half, "returned before the space work: {finished}");
     let all = server.revision();
-    let answer = kv.compact(CompactionRequest { revision: all, physical: true }).await.unwrap().into_inner();
-    assert_eq!(answer.header.unwrap().revision, all);
-    assert_eq!(server.member.node.store().compaction_finished().get(), all);
+    let response = kv.compact(CompactionRequest { revision: all, physical: true }).await.unwrap().into_inner();
+    assert_eq!(response.header.unwrap().revision, all);
+    assert_eq!(server.node.store().compaction_finished().get(), all);
     let after = in_use(&server).await;
     assert!(after < 12 * 1100, "{after} bytes left of {before}");
 }
@@ -48,10 +48,10 @@ async fn an_interrupted_compaction_continues_after_a_crash() {
     }
     let now = server.revision();
     server.kv().compact(CompactionRequest { revision: now, physical: false }).await.unwrap();
-    assert!(server.member.node.store().compaction_finished().get() < now);
+    assert!(server.node.store().compaction_finished().get() < now);
     let server = server.crash().await;
     assert_eq!(server.revision(), now);
-    until(|| server.member.node.store().compaction_finished().get() == now).await;
+    until(|| server.node.store().compaction_finished().get() == now).await;
     let left = in_use(&server).await;
     // The previous pair for a watch from the compacted revision is kept.
     assert!(left < 2100, "{left} bytes left");
@@ -76,8 +76,8 @@ async fn hashes_at_a_revision_are_the_same_before_and_after_compaction() {
     server.kv().compact(CompactionRequest { revision: at, physical: false }).await.unwrap();
     let compacted = hash(&server, at).await;
     assert_eq!((compacted.hash, compacted.compact_revision), (before.hash, at));
-    assert!(server.member.node.store().compaction_finished().get() < at);
-    until(|| server.member.node.store().compaction_finished().get() == at).await;
+    assert!(server.node.store().compaction_finished().get() < at);
+    until(|| server.node.store().compaction_finished().get() == at).await;
     assert_eq!(hash(&server, at).await, compacted);
     server.maintenance().defragment(DefragmentRequest {}).await.unwrap();
     assert_eq!(hash(&server, at).await, compacted);
@@ -92,7 +92,7 @@ async fn hashes_at_a_revision_are_the_same_before_and_after_compaction() {
     other.kv().delete_range(delete("k3")).await.unwrap();
     other.kv().put(put("k4", "after")).await.unwrap();
     assert_eq!(hash(&other, at).await.hash, before.hash);
-    other.kv().compact(CompactionRequest { revision: at, physical: true }).await.unwrap();
+    compact(other.channel(), at).await;
     assert_eq!(hash(&other, at).await.hash, before.hash);
 }
 
@@ -105,7 +105,7 @@ async fn compaction_steps_respect_the_configured_interval() {
     let begun = tokio::time::Instant::now();
     let all = server.revision();
     server.kv().compact(CompactionRequest { revision: all, physical: false }).await.unwrap();
-    while server.member.node.store().compaction_finished().get() < all {
+    while server.node.store().compaction_finished().get() < all {
         assert!(begun.elapsed() < HOUR * 100);
         tokio::time::sleep(HOUR / 10).await;
     }
@@ -121,7 +121,7 @@ async fn compaction_does_not_pause_where_it_deletes_nothing() {
     }
     let begun = tokio::time::Instant::now();
     let all = server.revision();
-    server.kv().compact(CompactionRequest { revision: all, physical: true }).await.unwrap();
+    compact(server.channel(), all).await;
     assert!(begun.elapsed() < HOUR);
 }
 

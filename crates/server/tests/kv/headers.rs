@@ -7,11 +7,11 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
     AlarmRequest, AuthStatusRequest, DefragmentRequest, DeleteRangeRequest, DowngradeRequest, HashKvRequest,
-    MemberListRequest, RangeRequest, ResponseHeader, StatusRequest,
+    MemberListRequest, RangeRequest, ResponseHeader,
 };
 
 use super::{always, delete};
-use crate::harness::{TestMember, get, prefixed, put};
+use crate::harness::{TestMember, get, prefixed, put, status};
 
 #[tokio::test(start_paused = true)]
 async fn headers_contain_cluster_member_term_and_revision() {
@@ -31,7 +31,7 @@ async fn headers_contain_cluster_member_term_and_revision() {
     assert_eq!((deleted.header, deleted.prev_kvs.len()), (header(4), 1));
     let read = kv.txn(always(vec![Request::RequestRange(get("a"))])).await.unwrap().into_inner();
     assert_eq!(read.header, header(4));
-    let status = server.maintenance().status(StatusRequest {}).await.unwrap().into_inner();
+    let status = status(server.channel()).await;
     assert_eq!((status.header, status.storage_version.as_str()), (header(4), "3.7.0"));
     assert_eq!(server.maintenance().alarm(AlarmRequest::default()).await.unwrap().into_inner().header, header(4));
     let hash = server.maintenance().hash_kv(HashKvRequest { revision: 2 }).await.unwrap().into_inner();
@@ -100,16 +100,16 @@ async fn inner_headers_of_a_transaction() {
         Request::RequestDeleteRange(delete("a")),
         Request::RequestTxn(nested),
     ]);
-    let answer = server.kv().txn(txn).await.unwrap().into_inner();
-    assert_eq!(answer.header.unwrap().revision, 3);
-    assert!(answer.succeeded);
+    let response = server.kv().txn(txn).await.unwrap().into_inner();
+    assert_eq!(response.header.unwrap().revision, 3);
+    assert!(response.succeeded);
     let inner = |response: &Response| match response {
         Response::ResponseRange(r) => r.header,
         Response::ResponsePut(r) => r.header,
         Response::ResponseDeleteRange(r) => r.header,
         Response::ResponseTxn(r) => r.header,
     };
-    let responses: Vec<_> = answer.responses.into_iter().map(|r| r.response.unwrap()).collect();
+    let responses: Vec<_> = response.responses.into_iter().map(|r| r.response.unwrap()).collect();
     let revision = |revision| Some(ResponseHeader { revision, ..ResponseHeader::default() });
     let headers: Vec<_> = responses.iter().map(inner).collect();
     // A read within a transaction returns the revision of the transaction, starting with its first change.

@@ -1,11 +1,9 @@
 //! Contents of /metrics after some operations.
 
 use stentor_proto::EtcdError;
-use stentor_proto::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, HashKvRequest, HashRequest, LeaseGrantRequest, SnapshotRequest,
-};
+use stentor_proto::etcdserverpb::{DefragmentRequest, HashKvRequest, HashRequest, LeaseGrantRequest, SnapshotRequest};
 
-use crate::harness::{TestMember, refused};
+use crate::harness::{TestMember, compact, refused};
 
 /// Returns the value of a time series without labels.
 async fn value(server: &TestMember, name: &str) -> f64 {
@@ -22,7 +20,7 @@ async fn metrics_of_space_are_right_after_a_compaction_without_another_write() {
         server.put("k", vec![b'v'; 1000]).await;
     }
     for (all, most) in [(server.revision() - 50, 60_000.0), (server.revision(), 3_000.0)] {
-        server.kv().compact(CompactionRequest { revision: all, physical: true }).await.unwrap();
+        compact(server.channel(), all).await;
         let used = value(&server, "etcd_mvcc_db_total_size_in_use_in_bytes").await;
         assert!((1_000.0..most).contains(&used), "{used}");
         assert_eq!(value(&server, "stentor_quota_bytes_left").await, QUOTA - used);
@@ -83,7 +81,7 @@ async fn every_metric_of_the_disk_and_the_store_moves() {
     }
     let put = value(&server, "etcd_debugging_mvcc_total_put_size_in_bytes").await;
     assert!((1001.0..1100.0).contains(&put), "{put}");
-    server.kv().compact(CompactionRequest { revision: 2, physical: true }).await.unwrap();
+    compact(server.channel(), 2).await;
     let mut maintenance = server.maintenance();
     maintenance.hash(HashRequest {}).await.unwrap();
     maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();

@@ -30,7 +30,7 @@ async fn writes_beyond_the_queue_wait_for_their_turn() {
     let server = Setup::new(&["--election-timeout=50000", "--memory-bytes=768MiB"]).on_threads().start().await;
     let (open, opened) = blocking::channel();
     let hold = Arc::new(Hold { open: Mutex::new(opened) });
-    server.member.node.store().observe(&hold);
+    server.node.store().observe(&hold);
     let kv = server.kv();
     let write = |n: usize| {
         let mut kv = kv.clone();
@@ -62,8 +62,8 @@ async fn waiting_writes_time_out_together_without_a_quorum() {
     cluster.network.set_reachable(leader, &cluster.others(leader), false);
     let begun = tokio::time::Instant::now();
     let write = async |_| cluster.kv(leader).put(put("k", vec![0; 1_000_000])).await;
-    for answer in join_all((0..30).map(write)).await {
-        refused(answer, EtcdError::Timeout);
+    for response in join_all((0..30).map(write)).await {
+        refused(response, EtcdError::Timeout);
     }
     assert!(begun.elapsed().as_secs() <= 7, "{:?}", begun.elapsed());
 }

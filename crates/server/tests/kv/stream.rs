@@ -5,7 +5,7 @@ use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::{CompactionRequest, RangeRequest, RangeResponse};
 use tonic::{Code, Status};
 
-use crate::harness::{TestMember, prefixed, put, refused};
+use crate::harness::{TestMember, compact, prefixed, put, refused};
 
 async fn chunks(server: &TestMember, request: RangeRequest) -> Result<Vec<RangeResponse>, Status> {
     let mut stream = server.kv().range_stream(request).await?.into_inner();
@@ -139,7 +139,7 @@ async fn compaction_ends_a_range_stream() {
     let mut stream = server.kv().range_stream(prefixed("k/")).await.unwrap().into_inner();
     let mut keys = stream.message().await.unwrap().unwrap().range_response.unwrap().kvs.len();
     let now = server.put("k/000", "changed").await;
-    server.kv().compact(CompactionRequest { revision: now, physical: true }).await.unwrap();
+    compact(server.channel(), now).await;
     let end = loop {
         match stream.message().await {
             Ok(chunk) => keys += chunk.expect("an error before the end").range_response.unwrap().kvs.len(),

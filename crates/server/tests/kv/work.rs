@@ -42,8 +42,8 @@ async fn is_overtaken(greedy: Vec<KvClient<Channel>>, mut other: KvClient<Channe
     until(|| calls.iter().any(|call| call.is_finished())).await;
     let ahead = revision(other.put(put("other", value)).await.unwrap().into_inner().header) - before - 1;
     assert!(ahead <= 5, "{ahead} of {SENT} expensive transactions were applied first");
-    for answer in join_all(&mut calls).await {
-        assert!(answer.unwrap().unwrap().into_inner().succeeded, "expensive transactions are only delayed");
+    for response in join_all(&mut calls).await {
+        assert!(response.unwrap().unwrap().into_inner().succeeded, "expensive transactions are only delayed");
     }
 }
 
@@ -102,7 +102,7 @@ async fn small_guarded_writes_do_not_wait_for_the_round_trips_of_others() {
 
 /// These reads look cheap at the newest revision. They give up on the async thread, and are repeated on another.
 #[tokio::test(start_paused = true)]
-async fn reads_of_deleted_keys_are_answered() {
+async fn reads_of_deleted_keys_are_served() {
     let server = TestMember::start(&[]).await;
     let mut kv = server.kv();
     let revision = fill(kv.clone()).await;

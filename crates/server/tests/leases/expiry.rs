@@ -15,7 +15,7 @@ use crate::harness::{Setup, TestMember, put, revision};
 /// Returns the keys deleted by a revision, in order. The revision must contain no other changes.
 pub(super) fn deletes_at(server: &TestMember, at: i64) -> Vec<String> {
     let at = Revision::new(at).unwrap();
-    let view = server.member.node.view();
+    let view = server.node.view();
     let records = view.history(at, at).unwrap().map(Result::unwrap);
     let keys = records.map(|record| {
         assert!(record.is_delete());
@@ -97,7 +97,7 @@ async fn expiring_leases_do_not_block_puts() {
         };
         join_all((chunk * 500 + 1..=(chunk + 1) * 500).map(one)).await;
     }
-    let left = |server: &TestMember| server.member.node.view().leases().len() as i64;
+    let left = |server: &TestMember| server.node.view().leases().len() as i64;
     assert_eq!(left(&server), LEASES);
     assert!(granted.elapsed() < Duration::from_secs(1), "a paused clock moved by {:?}", granted.elapsed());
     let mut kv = server.kv();
@@ -119,7 +119,7 @@ async fn expiring_leases_do_not_block_puts() {
         assert!(granted.elapsed() < Duration::from_secs(62), "not ended in time");
     }
     assert!(worst <= BEFORE, "a put waited for {worst} revisions");
-    assert!(amid >= LEASES / BEFORE, "only {amid} puts were answered while leases expired");
+    assert!(amid >= LEASES / BEFORE, "only {amid} puts were acknowledged while leases expired");
     assert_eq!(server.revision(), 1 + 2 * LEASES + puts);
     assert_eq!(server.list("k").await.count, 0);
 }

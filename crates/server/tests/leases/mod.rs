@@ -24,30 +24,30 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 /// A keep-alive stream.
 struct KeepAlive {
     requests: mpsc::UnboundedSender<LeaseKeepAliveRequest>,
-    answers: Streaming<LeaseKeepAliveResponse>,
+    responses: Streaming<LeaseKeepAliveResponse>,
 }
 
 impl KeepAlive {
     async fn open(server: &TestMember) -> KeepAlive {
         let (requests, sent) = mpsc::unbounded_channel();
-        let answers = server.lease().lease_keep_alive(UnboundedReceiverStream::new(sent)).await.unwrap().into_inner();
-        KeepAlive { requests, answers }
+        let responses = server.lease().lease_keep_alive(UnboundedReceiverStream::new(sent)).await.unwrap().into_inner();
+        KeepAlive { requests, responses }
     }
 
     fn send(&self, id: i64) {
         self.requests.send(LeaseKeepAliveRequest { id }).unwrap();
     }
 
-    async fn answer(&mut self) -> LeaseKeepAliveResponse {
-        self.answers.message().await.unwrap().unwrap()
+    async fn response(&mut self) -> LeaseKeepAliveResponse {
+        self.responses.message().await.unwrap().unwrap()
     }
 
     /// Renews a lease once, and returns the TTL in the response.
     async fn renew(&mut self, id: i64) -> i64 {
         self.send(id);
-        let answer = self.answer().await;
-        assert_eq!(answer.id, id);
-        answer.ttl
+        let response = self.response().await;
+        assert_eq!(response.id, id);
+        response.ttl
     }
 }
 
@@ -56,14 +56,14 @@ async fn time_to_live(server: &TestMember, id: i64, keys: bool) -> LeaseTimeToLi
 }
 
 async fn leases(server: &TestMember) -> Vec<i64> {
-    let answer = server.lease().lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
-    answer.leases.iter().map(|lease| lease.id).collect()
+    let response = server.lease().lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner();
+    response.leases.iter().map(|lease| lease.id).collect()
 }
 
 /// Puts a key with a lease.
 async fn attach(server: &TestMember, key: &str, lease: i64) -> i64 {
-    let answer = server.kv().put(PutRequest { lease, ..put(key, "v") }).await.unwrap();
-    revision(answer.into_inner().header)
+    let response = server.kv().put(PutRequest { lease, ..put(key, "v") }).await.unwrap();
+    revision(response.into_inner().header)
 }
 
 async fn is_there(server: &TestMember, key: &str) -> bool {
@@ -77,14 +77,14 @@ async fn a_grant_accepts_an_id_and_raises_a_small_ttl() {
     for (id, ttl, granted) in
         [(7, 0, 2), (-5, -1, 2), (i64::MIN, 1, 2), (i64::MAX, 3, 3), (8, 9_000_000_000, 9_000_000_000)]
     {
-        let answer = lease.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap().into_inner();
-        assert_eq!((answer.id, answer.ttl), (id, granted));
-        assert_eq!(revision(answer.header), 1, "a lease takes no revision");
-        assert_eq!(answer.error, "");
+        let response = lease.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap().into_inner();
+        assert_eq!((response.id, response.ttl), (id, granted));
+        assert_eq!(revision(response.header), 1, "a lease takes no revision");
+        assert_eq!(response.error, "");
     }
     for _ in 0..10 {
-        let answer = lease.lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner();
-        assert!(answer.id > 0, "{}", answer.id);
+        let response = lease.lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner();
+        assert!(response.id > 0, "{}", response.id);
     }
     let taken = LeaseGrantRequest { id: 7, ttl: 10 };
     refused(lease.lease_grant(taken).await, EtcdError::LeaseExist);
@@ -102,8 +102,8 @@ async fn a_grant_accepts_an_id_and_raises_a_small_ttl() {
 async fn the_smallest_ttl_follows_the_election_timeout() {
     for (election, smallest) in [("271", 1), ("2000", 3), ("50000", 75)] {
         let server = TestMember::start(&["--heartbeat-interval=29", "--election-timeout", election]).await;
-        let answer = server.lease().lease_grant(LeaseGrantRequest { id: 1, ttl: 1 }).await.unwrap().into_inner();
-        assert_eq!(answer.ttl, smallest, "{election}");
+        let response = server.lease().lease_grant(LeaseGrantRequest { id: 1, ttl: 1 }).await.unwrap().into_inner();
+        assert_eq!(response.ttl, smallest, "{election}");
     }
 }
 
@@ -117,8 +117,8 @@ async fn keep_alive_returns_the_full_ttl_or_zero() {
     for round in 1..=5 {
         sleep_until(start + round * Duration::from_secs(9)).await;
         stream.send(1);
-        let answer = stream.answer().await;
-        assert_eq!((answer.id, answer.ttl, revision(answer.header)), (1, 10, 2));
+        let response = stream.response().await;
+        assert_eq!((response.id, response.ttl, revision(response.header)), (1, 10, 2));
         let status = time_to_live(&server, 1, false).await;
         assert!((9..=10).contains(&status.ttl), "{}", status.ttl);
     }
@@ -166,15 +166,15 @@ async fn a_revoke_deletes_the_keys_in_one_revision() {
     let mut lease = server.lease();
     refused(lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await, EtcdError::LeaseNotFound);
     server.grant(1, 10).await;
-    let answer = lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap().into_inner();
-    assert_eq!(revision(answer.header), 1, "without keys it takes no revision");
+    let response = lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap().into_inner();
+    assert_eq!(revision(response.header), 1, "without keys it takes no revision");
     refused(lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await, EtcdError::LeaseNotFound);
     server.grant(1, 10).await;
     for key in ["y", "x", "z"] {
         attach(&server, key, 1).await;
     }
-    let answer = lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap().into_inner();
-    assert_eq!(revision(answer.header), 5);
+    let response = lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap().into_inner();
+    assert_eq!(revision(response.header), 5);
     assert_eq!(server.list("x").await.count, 0);
     assert_eq!(expiry::deletes_at(&server, 5), ["x", "y", "z"]);
     refused(server.kv().put(PutRequest { lease: 1, ..put("x", "") }).await, EtcdError::LeaseNotFound);

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{KeepAlive, attach};
 use crate::harness::{Setup, TIMEOUT, TestMember, revision};
 
-/// Blocks the task that applies writes after a write is published and before it is answered.
+/// Blocks the task that applies writes after a write is published and before it is acknowledged.
 struct Gate {
     reached: blocking::Sender<i64>,
     open: Mutex<blocking::Receiver<()>>,
@@ -26,7 +26,7 @@ impl Observer for Gate {
     }
 }
 
-/// etcd 20590: a keep-alive was answered with success though the lease had been revoked meanwhile. The
+/// etcd 20590: a keep-alive succeeded though the lease had been revoked meanwhile. The
 /// revoke is visible here, and the lessor has not heard of it yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_keep_alive_after_the_revoke_fails() {
@@ -39,7 +39,7 @@ async fn a_keep_alive_after_the_revoke_fails() {
     let (reached, seen) = blocking::channel();
     let (open, opened) = blocking::channel();
     let gate = Arc::new(Gate { reached, open: Mutex::new(opened) });
-    server.member.node.store().observe(&gate);
+    server.node.store().observe(&gate);
     let mut lease = server.lease();
     let revoke = tokio::spawn(async move { lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await });
     let revoked = tokio::task::spawn_blocking(move || seen.recv_timeout(TIMEOUT)).await.unwrap().unwrap();
@@ -47,8 +47,8 @@ async fn a_keep_alive_after_the_revoke_fails() {
     assert!(!revoke.is_finished());
 
     stream.send(1);
-    let answer = timeout(TIMEOUT, stream.answer()).await.unwrap();
-    assert_eq!((answer.ttl, revision(answer.header)), (0, 3));
+    let response = timeout(TIMEOUT, stream.response()).await.unwrap();
+    assert_eq!((response.ttl, revision(response.header)), (0, 3));
     open.send(()).unwrap();
     assert_eq!(revision(revoke.await.unwrap().unwrap().into_inner().header), 3);
     assert_eq!(stream.renew(1).await, 0);
@@ -82,10 +82,10 @@ async fn no_keep_alive_succeeds_at_or_after_the_revoke() {
         let revoked = revision(revoke.await.unwrap().unwrap().into_inner().header);
         let mut positive = 0;
         for _ in 0..100 + ahead {
-            let answer = stream.answer().await;
-            if answer.ttl > 0 {
+            let response = stream.response().await;
+            if response.ttl > 0 {
                 positive = 1;
-                assert!(revision(answer.header) < revoked, "round {round}: renewed after its revoke");
+                assert!(revision(response.header) < revoked, "round {round}: renewed after its revoke");
             }
         }
         before += positive;
@@ -105,8 +105,8 @@ async fn an_expired_lease_cannot_be_renewed() {
     tokio::time::sleep(Duration::from_secs(11)).await;
     stream.send(1);
     assert!(
-        timeout(Duration::from_secs(3600), stream.answer()).await.is_err(),
-        "the keep-alive was answered before the lease was revoked"
+        timeout(Duration::from_secs(3600), stream.response()).await.is_err(),
+        "the keep-alive was acknowledged before the lease was revoked"
     );
     // The revocation was not written, so the lease has its full TTL again after a restart.
     let server = server.crash().await;

@@ -24,7 +24,7 @@ async fn life_with_restarts(
     while granted.elapsed() < limit && is_there(&server, "k").await {
         sleep(every).await;
         if is_announced {
-            server.member.node.leases.checkpoint(Duration::from_secs(1)).await;
+            server.node.leases.checkpoint(Duration::from_secs(1)).await;
         }
         server = server.crash().await;
     }

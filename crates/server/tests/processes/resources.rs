@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -16,8 +15,9 @@ use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnReques
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{http_get, kv, refusal, start, stentor, stop, unstarted};
+use super::{http_get, kv, refusal, start, stop, unstarted};
 use crate::harness::{TIMEOUT, until};
+use crate::retry;
 
 /// Number of idle connections.
 pub(super) const IDLE: usize = 1_100;
@@ -55,7 +55,7 @@ pub(super) fn allow_connections_or_skip() -> bool {
     limit.current = limit.maximum;
     // If the limit can't be raised, the next call returns the old one.
     let _ = setrlimit(Resource::Nofile, limit);
-    // Two tests open that many, and another one does so for two servers.
+    // Several tests open that many.
     let too_low = getrlimit(Resource::Nofile).current.filter(|most| *most < 4 * IDLE as u64);
     too_low.inspect(|most| skip(&format!("this process may open only {most} files"))).is_none()
 }
@@ -159,11 +159,7 @@ async fn writes_resume_after_disk_space_is_freed() {
     assert_eq!(client.range(read).await.unwrap().into_inner().count, 1, "reads must continue");
 
     disk::free(&disk).unwrap();
-    let due = Instant::now() + TIMEOUT;
-    while let Err(error) = put(&mut client, "after", 100 << 10).await {
-        assert!(Instant::now() < due, "writes still fail although there is space: {error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    retry(async || put(&mut client, "after", 100 << 10).await).await;
     assert!(http_get(server.port, "/readyz").starts_with("HTTP/1.1 200"));
     stop(&mut server).await;
 }
@@ -205,17 +201,15 @@ async fn a_failed_write_ends_the_process_by_default() {
 #[tokio::test]
 async fn data_of_another_user_is_reported_with_a_chown_command() {
     if !rustix::process::geteuid().is_root() {
-        return skip("only root can start the server as another user");
+        return skip("only root can give files to another user");
     }
     let mut server = start(&[]);
     stop(&mut server).await;
-    fs::set_permissions(server.path(""), fs::Permissions::from_mode(0o755)).unwrap();
-    // The other user may not be able to read the build directory.
-    server.binary = server.path("stentor");
-    fs::copy(stentor(), &server.binary).unwrap();
-    server.wrapper = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"].map(String::from).into();
+    std::os::unix::fs::chown(server.data_dir(), Some(65534), None).unwrap();
+    // Without capabilities, root is an ordinary user. Unlike others, it can still read the program and its libraries.
+    server.wrapper = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"].map(String::from).into();
     let error = refusal(&mut server).await["error"].to_string();
-    assert!(error.contains("chown -R 65534:65534"), "{error}");
+    assert!(error.contains("chown -R 0:0"), "{error}");
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ mod strangers;
 use std::time::{Duration, Instant};
 
 use stentor_harness::cluster::Cluster as _;
+use stentor_harness::in_process::corrupt;
 use stentor_harness::process::{Processes, Server, Signal};
 use stentor_harness::settings::quick_or_ci;
 use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
@@ -21,7 +22,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::{stentor, stop};
-use crate::harness::{TIMEOUT, corrupt, get, prefixed, put, revision};
+use crate::harness::{TIMEOUT, get, prefixed, put, revision};
+use crate::retry;
 
 const ALL: &[usize] = &[0, 1, 2];
 const RECEIVED: &str = "switched to the received store";
@@ -38,10 +40,7 @@ fn start_three(flags: &[&str]) -> Processes {
 /// Puts a pair, and retries until that succeeds.
 async fn put_until_done(kv: &mut KvClient<Channel>, key: &str, value: impl Into<Vec<u8>>) {
     let put = put(key, value);
-    let due = Instant::now() + TIMEOUT;
-    while let Err(error) = kv.put(put.clone()).await {
-        assert!(Instant::now() < due, "{error}");
-    }
+    retry(async || kv.put(put.clone()).await).await;
 }
 
 /// Waits until the log has this number of lines that contain the text.
@@ -58,7 +57,7 @@ async fn until_logged(server: &Server, text: &str, lines: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_leader_serves_no_stale_reads() {
     let three = start_three(&[]);
-    let mut answered = 0;
+    let mut served = 0;
     for round in 0..4 {
         let leader = three.leader(ALL).await.unwrap();
         let other = (leader + 1) % 3;
@@ -70,7 +69,7 @@ async fn a_paused_leader_serves_no_stale_reads() {
         // The kernel stops all threads soon, but not immediately.
         let due = Instant::now() + TIMEOUT;
         while timeout(Duration::from_millis(200), kv.range(get("k"))).await.is_ok() {
-            assert!(Instant::now() < due, "a stopped process answers");
+            assert!(Instant::now() < due, "a stopped process responds");
         }
         let mut reader = kv.clone();
         let read = tokio::spawn(async move { reader.range(get("k")).await });
@@ -80,17 +79,17 @@ async fn a_paused_leader_serves_no_stale_reads() {
         assert!(!read.is_finished());
         process.signal(Signal::CONT).unwrap();
         match timeout(TIMEOUT, read).await.unwrap().unwrap() {
-            Ok(answer) => {
-                assert_eq!(answer.into_inner().kvs[0].value, format!("after {round}"));
-                answered += 1;
+            Ok(response) => {
+                assert_eq!(response.into_inner().kvs[0].value, format!("after {round}"));
+                served += 1;
             }
             Err(status) => assert_eq!(status.code(), Code::Unavailable, "{status:?}"),
         }
-        if answered == quick_or_ci(1, 4) {
+        if served == quick_or_ci(1, 4) {
             break;
         }
     }
-    assert!(answered > 0, "no read was answered");
+    assert!(served > 0, "no read was served");
 }
 
 /// etcd 20271: a defragmentation during the installation of a snapshot left a member with files that were deleted, so

@@ -107,11 +107,11 @@ async fn keep_alive(server: &Server) -> JoinHandle<Status> {
     let id = lease.lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await.unwrap().into_inner().id;
     let (send, requests) = mpsc::unbounded_channel();
     send.send(LeaseKeepAliveRequest { id }).unwrap();
-    let mut answers = lease.lease_keep_alive(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap().unwrap().ttl, 60);
+    let mut responses = lease.lease_keep_alive(UnboundedReceiverStream::new(requests)).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap().unwrap().ttl, 60);
     tokio::spawn(async move {
         let _send = send;
-        answers.message().await.expect_err("a keep-alive stream that ended without an error")
+        responses.message().await.expect_err("a keep-alive stream that ended without an error")
     })
 }
 
@@ -170,7 +170,7 @@ async fn sigterm_while_busy() -> Result<(), String> {
     for writer in writers {
         acknowledged.push(writer.acknowledged());
         let end = timeout(TIMEOUT, writer.end).await.unwrap().unwrap();
-        // The write was refused or interrupted before it was answered, but never reported a wrong success.
+        // The write was refused or interrupted before it was acknowledged, but never reported a wrong success.
         assert!(matches!(end.code(), Code::Unavailable | Code::Cancelled | Code::Unknown), "{end:?}");
     }
     server.restart().unwrap();
@@ -293,7 +293,7 @@ async fn a_paused_process_resumes() {
         // The kernel stops all threads soon, but not immediately.
         let due = Instant::now() + TIMEOUT;
         while timeout(Duration::from_millis(200), kv.range(get("w0/00000001"))).await.is_ok() {
-            assert!(Instant::now() < due, "a stopped process answers");
+            assert!(Instant::now() < due, "a stopped process responds");
         }
         server.signal(Signal::CONT).unwrap();
         let read = timeout(TIMEOUT, kv.range(get("w0/00000001"))).await.unwrap().unwrap().into_inner();

@@ -65,8 +65,8 @@ async fn grpc_health_and_shutdown_of_streams() {
 #[test]
 fn options_over_http_1_0_returns_200() {
     let server = start(&[]);
-    let answer = http(server.port, "OPTIONS / HTTP/1.0").to_lowercase();
-    assert!(answer.starts_with("http/1.0 200"), "{answer}");
+    let response = http(server.port, "OPTIONS / HTTP/1.0").to_lowercase();
+    assert!(response.starts_with("http/1.0 200"), "{response}");
 }
 
 #[test]
@@ -174,8 +174,8 @@ fn an_unknown_feature_gate_is_a_warning() {
 fn the_peer_port_lists_the_members() {
     let port = free_port();
     let server = start(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
-    let answer = http_get(port, "/members");
-    let members: serde_json::Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let response = http_get(port, "/members");
+    let members: serde_json::Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert_eq!(members[0]["clientURLs"][0], server.endpoint());
 }
 
@@ -250,8 +250,8 @@ fn every_port_of_members_and_relays_refuses_foreign_web_pages() {
                 ("Host: 127.0.0.1\r\nSec-Fetch-Site: cross-site", "403"),
                 ("Host: evil.example\r\nAccept-Language: en", "421"),
             ] {
-                let answer = http(port, &format!("GET /metrics HTTP/1.1\r\n{headers}\r\nConnection: close"));
-                assert_eq!(answer.split(' ').nth(1), Some(status), "{headers} at {port} of {:?}", server.flags);
+                let response = http(port, &format!("GET /metrics HTTP/1.1\r\n{headers}\r\nConnection: close"));
+                assert_eq!(response.split(' ').nth(1), Some(status), "{headers} at {port} of {:?}", server.flags);
             }
         }
     }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stentor_harness::ca::{Authority, Identity};
@@ -18,8 +18,8 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::resources::{FEW_FILES, IDLE, allow_connections_or_skip, prepare_with_shell};
 use super::{http_get, output, refusal, stop, unstarted};
-use crate::harness::TIMEOUT;
-use crate::tls::clients::client;
+use crate::harness::tls::client;
+use crate::retry;
 
 const HERE: &str = "127.0.0.1";
 const FAILED: &str = "TLS handshake failed";
@@ -55,10 +55,10 @@ fn ask(carrier: impl Read + Write, client: Arc<ClientConfig>, path: &str) -> std
     let connection = ClientConnection::new(client, HERE.try_into().unwrap()).unwrap();
     let mut stream = StreamOwned::new(connection, carrier);
     write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
     assert_eq!(stream.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
-    Ok(answer)
+    Ok(response)
 }
 
 fn https(port: u16, client: Arc<ClientConfig>, path: &str) -> std::io::Result<String> {
@@ -125,10 +125,10 @@ async fn every_endpoint_requires_tls_and_certificates() {
     // An unencrypted client receives a TLS alert with the reason.
     let mut plain = TcpStream::connect((HERE, port)).unwrap();
     plain.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-    let mut answer = Vec::new();
-    // The remaining data may be answered with a reset of the connection.
-    let _ = plain.read_to_end(&mut answer);
-    assert!(!answer.starts_with(b"HTTP"), "{answer:?}");
+    let mut response = Vec::new();
+    // The remaining data may cause a reset of the connection.
+    let _ = plain.read_to_end(&mut response);
+    assert!(!response.starts_with(b"HTTP"), "{response:?}");
     let log = stop(&mut server).await;
     assert!(log.iter().all(|line| line["level"] == "info" || line["msg"] == FAILED), "{log:#?}");
     // The gRPC client may have made several attempts.
@@ -192,9 +192,7 @@ async fn revoked_certificates_are_refused_on_every_port() {
         assert!(https(port, with(&good, b"http/1.1"), "/health").is_ok(), "{port}");
         assert!(https(port, with(&revoked, b"http/1.1"), "/health").is_err(), "{port}");
     }
-    assert!(
-        answers_peers(peer_port, with(&good, b"h2")).await && !answers_peers(peer_port, with(&revoked, b"h2")).await
-    );
+    assert!(serves_peers(peer_port, with(&good, b"h2")).await && !serves_peers(peer_port, with(&revoked, b"h2")).await);
     let log = stop(&mut server).await;
     let refused =
         |line: &&serde_json::Value| line["msg"] == FAILED && line["error"].to_string().contains("it was revoked");
@@ -202,7 +200,7 @@ async fn revoked_certificates_are_refused_on_every_port() {
 }
 
 /// Returns whether the server accepts a connection and uses HTTP/2 on it.
-async fn answers_peers(port: u16, client: Arc<ClientConfig>) -> bool {
+async fn serves_peers(port: u16, client: Arc<ClientConfig>) -> bool {
     let stream = tokio::net::TcpStream::connect((HERE, port)).await.unwrap();
     let connector = tokio_rustls::TlsConnector::from(client);
     let Ok(stream) = connector.connect(HERE.try_into().unwrap(), stream).await else { return false };
@@ -211,9 +209,9 @@ async fn answers_peers(port: u16, client: Arc<ClientConfig>) -> bool {
     let request = http::Request::post("https://x/stentor.peer.v1.Peer/Members").body(()).unwrap();
     let Ok(mut send) = send.ready().await else { return false };
     let Ok((response, _)) = send.send_request(request, true) else { return false };
-    let is_answered = response.await.is_ok();
+    let has_responded = response.await.is_ok();
     connection.abort();
-    is_answered
+    has_responded
 }
 
 #[tokio::test]
@@ -275,12 +273,12 @@ async fn unix_sockets_work_with_and_without_tls() {
         server.restart().unwrap();
         let mut stream = UnixStream::connect(&plain).unwrap();
         stream.write_all(hello).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.contains(r#"{"health":"true""#), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.contains(r#"{"health":"true""#), "{response}");
         let trusting = client(&scene.authority.pem, None, b"http/1.1");
-        let answer = ask(UnixStream::connect(&secure).unwrap(), trusting, "/health").unwrap();
-        assert!(answer.contains(r#"{"health":"true""#), "{answer}");
+        let response = ask(UnixStream::connect(&secure).unwrap(), trusting, "/health").unwrap();
+        assert!(response.contains(r#"{"health":"true""#), "{response}");
         let second = refusal(&mut listening_on(&urls, &[&scene.server])).await;
         assert!(second.to_string().contains("can't listen on unix://"));
         if round == 0 {
@@ -395,11 +393,7 @@ async fn clients_without_a_certificate_do_not_stop_writes() {
         before.put(put(n.to_string())).await.unwrap();
     }
     drop(strangers);
-    let due = Instant::now() + TIMEOUT;
-    while let Err(error) = KvClient::new(channel(port, known())).put(put("after".to_owned())).await {
-        assert!(Instant::now() < due, "new clients are not served: {error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    retry(async || KvClient::new(channel(port, known())).put(put("after".to_owned())).await).await;
     stop(&mut server).await;
 }
 

@@ -7,21 +7,17 @@ use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
-    PutRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest,
+    PutRequest, RequestOp, TxnRequest,
 };
 use stentor_state::LEASE_BYTES;
 
-use crate::harness::{TestMember, prefixed, put, refused, until};
+use crate::harness::{TestMember, compact, prefixed, put, refused, status, until};
 
 /// Quota used by the tests.
 const SMALL: &str = "--quota-backend-bytes=53248";
 
 async fn alarms(server: &TestMember) -> Vec<AlarmMember> {
     server.maintenance().alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms
-}
-
-async fn status(server: &TestMember) -> StatusResponse {
-    server.maintenance().status(StatusRequest {}).await.unwrap().into_inner()
 }
 
 /// Puts pairs until the quota is reached. Returns how many fitted.
@@ -36,20 +32,16 @@ async fn fill(server: &TestMember) -> usize {
     panic!("the quota was never reached");
 }
 
-async fn compact(server: &TestMember, revision: i64) {
-    server.kv().compact(CompactionRequest { revision, physical: true }).await.unwrap();
-}
-
 #[tokio::test(start_paused = true)]
 async fn reaching_the_quota_raises_a_persistent_alarm() {
     let server = TestMember::start(&[SMALL]).await;
-    assert_eq!(status(&server).await.db_size_quota, 53248);
+    assert_eq!(status(server.channel()).await.db_size_quota, 53248);
     let fitted = fill(&server).await;
     assert!((45..=52).contains(&fitted), "{fitted} pairs of a bit over 1,000 bytes");
-    let member = status(&server).await.leader;
+    let member = status(server.channel()).await.leader;
     let raised = vec![AlarmMember { member_id: member, alarm: AlarmType::Nospace.into() }];
     assert_eq!(alarms(&server).await, raised);
-    assert_eq!(status(&server).await.errors, [format!("memberID:{member} alarm:NOSPACE")]);
+    assert_eq!(status(server.channel()).await.errors, [format!("memberID:{member} alarm:NOSPACE")]);
     let health = server.http("/health").await;
     assert!(health.starts_with("HTTP/1.1 503") && health.ends_with(r#"{"health":"false","reason":"ALARM NOSPACE"}"#));
     assert!(server.http("/health?exclude=NOSPACE").await.ends_with(r#"{"health":"true","reason":""}"#));
@@ -82,10 +74,10 @@ async fn leases_count_towards_the_quota() {
     refused(server.kv().put(put("k", vec![b'v'; 1000])).await, EtcdError::NoSpace);
 
     let server = server.crash().await;
-    assert_eq!(status(&server).await.db_size_in_use, granted * LEASE_BYTES as i64);
+    assert_eq!(status(server.channel()).await.db_size_in_use, granted * LEASE_BYTES as i64);
     refused(server.lease().lease_grant(LeaseGrantRequest { id: 0, ttl: 60 }).await, EtcdError::NoSpace);
     tokio::time::sleep(Duration::from_secs(70)).await;
-    until(|| server.member.node.view().all_alarms().next().is_none()).await;
+    until(|| server.node.view().all_alarms().next().is_none()).await;
     server.grant(1, 60).await;
     server.put("k", vec![b'v'; 1000]).await;
 }
@@ -95,7 +87,7 @@ async fn leases_count_towards_the_quota() {
 async fn both_reported_sizes_match_the_quota_usage() {
     let server = TestMember::start(&[SMALL]).await;
     for round in 0..5 {
-        let status = status(&server).await;
+        let status = status(server.channel()).await;
         assert!(status.db_size >= status.db_size_in_use && status.db_size_in_use > 0, "{status:?}");
         assert!(status.db_size <= 1 + round * 2200, "{status:?}");
         server.put("k", vec![b'v'; 1000]).await;
@@ -158,7 +150,7 @@ async fn the_headroom_above_the_quota_is_bounded() {
     };
     refused::<()>(Err(refusal), EtcdError::NoSpace);
     assert!(overwrites > 5, "{overwrites}");
-    assert!(status(&server).await.db_size_in_use < 53248 + 53248 / 16);
+    assert!(status(server.channel()).await.db_size_in_use < 53248 + 53248 / 16);
 }
 
 #[tokio::test(start_paused = true)]
@@ -170,8 +162,8 @@ async fn the_space_alarm_is_disarmed_after_deletes_and_compaction() {
             server.kv().delete_range(DeleteRangeRequest { key, ..Default::default() }).await.unwrap();
         }
         assert_eq!(alarms(&server).await.len(), 1, "deletes alone free nothing");
-        compact(&server, server.revision()).await;
-        until(|| server.member.node.view().all_alarms().next().is_none()).await;
+        compact(server.channel(), server.revision()).await;
+        until(|| server.node.view().all_alarms().next().is_none()).await;
         assert_eq!(alarms(&server).await, []);
         assert!(server.http("/health").await.ends_with(r#"{"health":"true","reason":""}"#));
         assert_eq!(server.list("k").await.count, 0);
@@ -190,26 +182,26 @@ async fn deleting_everything_in_one_revision_frees_the_quota() {
         let all = DeleteRangeRequest { key: all.key, range_end: all.range_end, prev_kv: false };
         server.kv().delete_range(all).await.unwrap();
         let deleted = server.revision();
-        compact(&server, deleted).await;
-        until(|| server.member.node.view().all_alarms().next().is_none()).await;
+        compact(server.channel(), deleted).await;
+        until(|| server.node.view().all_alarms().next().is_none()).await;
         assert!(
-            status(&server).await.db_size_in_use < 10_000,
+            status(server.channel()).await.db_size_in_use < 10_000,
             "round {round}: {}",
-            status(&server).await.db_size_in_use
+            status(server.channel()).await.db_size_in_use
         );
         // The events remain available for a watch from the compacted revision, and are removed by the next compaction.
-        assert!(server.member.node.view().logical_bytes() > 45_000);
+        assert!(server.node.view().logical_bytes() > 45_000);
         let next = server.put("next", "v").await;
         if round == 1 {
-            compact(&server, next).await;
-            assert!(server.member.node.view().logical_bytes() < 10_000);
+            compact(server.channel(), next).await;
+            assert!(server.node.view().logical_bytes() < 10_000);
         }
     }
     // Data lost by the store is restored from the log and compacted again.
     let server = server.crash().await;
-    let compacted = server.member.node.view().compacted().unwrap();
-    until(|| server.member.node.store().compaction_finished() == compacted).await;
-    assert!(status(&server).await.db_size_in_use < 10_000);
+    let compacted = server.node.view().compacted().unwrap();
+    until(|| server.node.store().compaction_finished() == compacted).await;
+    assert!(status(server.channel()).await.db_size_in_use < 10_000);
     server.put("again", vec![b'v'; 1000]).await;
 }
 
@@ -219,12 +211,12 @@ async fn the_space_alarm_remains_while_usage_is_high() {
     let server = TestMember::start(&[SMALL]).await;
     fill(&server).await;
     server.kv().delete_range(DeleteRangeRequest { key: "k0000".into(), ..Default::default() }).await.unwrap();
-    compact(&server, server.revision()).await;
+    compact(server.channel(), server.revision()).await;
     assert_eq!(alarms(&server).await.len(), 1);
     refused(server.kv().put(put("tiny", "")).await, EtcdError::NoSpace);
     let disarm =
         AlarmRequest { action: AlarmAction::Deactivate.into(), alarm: AlarmType::Nospace.into(), member_id: 0 };
-    let disarm = AlarmRequest { member_id: status(&server).await.leader, ..disarm };
+    let disarm = AlarmRequest { member_id: status(server.channel()).await.leader, ..disarm };
     assert_eq!(server.maintenance().alarm(disarm).await.unwrap().into_inner().alarms.len(), 1);
     assert_eq!(alarms(&server).await, []);
     server.put("tiny", "").await;
@@ -249,7 +241,7 @@ async fn a_negative_quota_means_no_limit() {
         server.put(&format!("k{n}"), vec![b'v'; 100_000]).await;
     }
     assert_eq!(alarms(&server).await, []);
-    assert_eq!(status(&server).await.db_size_quota, 0);
+    assert_eq!(status(server.channel()).await.db_size_quota, 0);
 }
 
 /// A cluster with this alarm serves reads, and accepts no write except for disarming the alarm.

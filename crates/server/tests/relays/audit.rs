@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 
 use super::{CLUSTER, Pair};
-use crate::auth::{Token, log_in, set_up};
+use crate::harness::auth::{Token, log_in, set_up};
 use crate::harness::{TestMember, get};
 
 #[tokio::test(start_paused = true)]

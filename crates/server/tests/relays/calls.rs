@@ -7,11 +7,10 @@ use stentor_harness::network::Mode;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
-use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DowngradeRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, MemberAddRequest,
     MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest,
-    RangeRequest, StatusRequest,
+    RangeRequest,
 };
 use stentor_proto::v3lockpb::LockRequest;
 use stentor_proto::v3lockpb::lock_client::LockClient;
@@ -19,7 +18,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::{Pair, RELAY, SOURCE, member, serializable};
-use crate::harness::{TestMember, get, put, refused};
+use crate::harness::{TestMember, get, put, refused, status};
 use crate::watch::client::{Watching, key};
 
 #[tokio::test(start_paused = true)]
@@ -53,7 +52,7 @@ async fn leases_and_errors_are_those_of_the_source() {
     refused(lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await, EtcdError::LeaseNotFound);
     refused(pair.relay.kv().put(PutRequest { lease: 7, ..put("a", "1") }).await, EtcdError::LeaseNotFound);
     // The status is about the process that was asked.
-    let status = MaintenanceClient::new(pair.relay.channel()).status(StatusRequest {}).await.unwrap().into_inner();
+    let status = status(pair.relay.channel()).await;
     assert_eq!(member(status.header), RELAY);
 }
 

@@ -26,18 +26,18 @@ async fn changes_are_copied_during_a_long_comparison_after_a_restart() {
 
     // The member has the copy of an earlier run.
     let member = TestMember::start(&[CLUSTER, "--member-id=0xf1"]).await;
-    let view = source.member.node.view();
+    let view = source.node.view();
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     let mut pairs = view.range(&all).unwrap().kvs;
     let revision = view.revision().get();
     drop(view);
     pairs.sort_by_key(|pair| pair.mod_revision);
     let events = pairs.into_iter().map(|pair| Event { kv: Some(pair), ..Event::default() }).collect();
-    member.member.node.writes.apply_relayed(Relayed { revision, events, compacted: revision }).await.unwrap();
+    member.node.writes.apply_relayed(Relayed { revision, events, compacted: revision }).await.unwrap();
 
     let changed = client.put("k", "v").await.unwrap();
     link.set(Mode::Throttled(64 << 10));
-    let relay = Relay::new(member.member.node.clone(), Source::new(client), RelayMetrics::default());
+    let relay = Relay::new(member.node.clone(), Source::new(client), RelayMetrics::default());
     let running = AbortOnDropHandle::new(tokio::spawn(relay.clone().run()));
     relay.reached(changed).await;
     assert_eq!(relay.state(), State::Verifying);

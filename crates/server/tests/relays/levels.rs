@@ -72,7 +72,7 @@ impl Level {
         timeout(TIMEOUT, &mut self.copying).await.unwrap().unwrap()
     }
 
-    /// Checks the answers of `/readyz` and `/health`, after the relay has had time to notice a change.
+    /// Checks the responses of `/readyz` and `/health`, after the relay has had time to notice a change.
     async fn until_healthy(&self, is_healthy: bool) {
         until(|| self.relay.is_healthy() == is_healthy).await;
         for path in ["/readyz", "/health"] {
@@ -120,8 +120,8 @@ async fn a_restore_is_noticed_although_the_last_changes_are_the_same() {
             let read = async |level: &Level| level.member.kv().range(get("z")).await;
             let (near, far) = tokio::join!(read(&first), read(&second));
             while_verifying += u32::from(is_verifying && near.is_ok() && far.is_ok());
-            for answer in [near, far].into_iter().flatten() {
-                assert_eq!(answer.into_inner().kvs[0].value, "right");
+            for response in [near, far].into_iter().flatten() {
+                assert_eq!(response.into_inner().kvs[0].value, "right");
             }
         }
         assert!(while_verifying > 0 || revisions == 1);
@@ -163,7 +163,7 @@ async fn a_hash_is_returned_only_if_the_copies_equal_the_source() {
     let source = source_with("", 1).await;
     let [mut first, second] = start(&source).await;
     let hash = async |member: &TestMember| {
-        member.maintenance().hash_kv(HashKvRequest::default()).await.map(|answer| answer.into_inner().hash)
+        member.maintenance().hash_kv(HashKvRequest::default()).await.map(|response| response.into_inner().hash)
     };
     assert_eq!(hash(&second.member).await.unwrap(), hash(&source).await.unwrap());
     assert_eq!([(first.verifications)(), (second.verifications)()], [1, 1]);
@@ -263,7 +263,7 @@ async fn a_slow_replay_costs_the_source_one_watch_and_its_size() {
     let id = watching.watch(from(2, everything())).await;
     for revision in (1..=REVISIONS + 1).step_by(10).skip(1) {
         watching.until_revision(id, revision).await;
-        // Longer than the client waits for a stream that doesn't answer.
+        // Longer than the client waits for a stream that doesn't respond.
         sleep(Duration::from_secs(if revision == 11 { 60 } else { 1 })).await;
     }
     assert_eq!(watching.revisions(id), Vec::from_iter(2..=REVISIONS + 1));

@@ -6,8 +6,8 @@ use tokio::time::sleep;
 
 use super::{CLUSTER, Pair};
 use crate::auth::logins::{AT_ONCE, FAILED, channel_from, guess, old_passwords_delay_nobody, time_to_log_in};
-use crate::auth::set_up;
 use crate::harness::TestMember;
+use crate::harness::auth::set_up;
 use crate::watch::client::metric;
 
 async fn pair() -> Pair {

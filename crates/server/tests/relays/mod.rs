@@ -1,4 +1,4 @@
-//! Relays of another cluster: which calls they answer from their copy, and that the answers are those of the source.
+//! Relays of another cluster: which calls they serve from their copy, and that the responses are those of the source.
 //!
 //! The tests decide when the relay copies changes, and when it can reach the source.
 
@@ -27,7 +27,7 @@ use crate::harness::{Setup, TestMember, get};
 use crate::watch::client::metric;
 
 const CLUSTER: &str = "--cluster-id=0xc1";
-/// Ids of the members, which show who has answered.
+/// Ids of the members, which show who has responded.
 const SOURCE: u64 = 0xa1;
 const RELAY: u64 = 0xf1;
 
@@ -105,14 +105,14 @@ impl Pair {
 
     /// Waits until the relay has copied everything.
     async fn caught_up(&self) {
-        self.copy.reached(self.source.member.node.view().revision()).await;
+        self.copy.reached(self.source.node.view().revision()).await;
     }
 
-    /// Reads a key at the relay. Returns its value, if it exists, and the member that has answered.
+    /// Reads a key at the relay. Returns its value, if it exists, and the member that has responded.
     async fn read(&self, request: RangeRequest) -> (Option<String>, u64) {
-        let answer = self.relay.kv().range(request).await.unwrap().into_inner();
-        let value = answer.kvs.first().map(|pair| String::from_utf8(pair.value.to_vec()).unwrap());
-        (value, member(answer.header))
+        let response = self.relay.kv().range(request).await.unwrap().into_inner();
+        let value = response.kvs.first().map(|pair| String::from_utf8(pair.value.to_vec()).unwrap());
+        (value, member(response.header))
     }
 
     /// Returns the number of transactions that the source has received. The relay asks for revisions and permissions

@@ -14,7 +14,8 @@ use stentor_proto::etcdserverpb::{
 };
 
 use super::{CLUSTER, Pair, RELAY, member, serializable};
-use crate::auth::{Token, log_in, revoke, set_up};
+use crate::auth::revoke;
+use crate::harness::auth::{Token, log_in, set_up};
 use crate::harness::{TestMember, get, put, refused, revision};
 use crate::watch::client::{Watching, key};
 
@@ -59,8 +60,8 @@ async fn reads_need_the_permissions_of_the_source() {
     refused(kv.put(put("x", "1")).await, EtcdError::PermissionDenied);
     for serializable in [false, true] {
         let range = |key| RangeRequest { serializable, ..get(key) };
-        let answer = kv.range(range("a")).await.unwrap().into_inner();
-        assert_eq!((answer.kvs.len(), member(answer.header)), (1, RELAY));
+        let response = kv.range(range("a")).await.unwrap().into_inner();
+        assert_eq!((response.kvs.len(), member(response.header)), (1, RELAY));
         refused(kv.range(range("x")).await, EtcdError::PermissionDenied);
         let beyond = RangeRequest { range_end: "d".into(), ..range("a") };
         refused(kv.range(beyond).await, EtcdError::PermissionDenied);
@@ -81,12 +82,12 @@ async fn watchers_are_refused_one_by_one() {
     for name in ["a", "x", "b"] {
         watching.create(key(name));
     }
-    let answers = [watching.response().await, watching.response().await, watching.response().await];
+    let responses = [watching.response().await, watching.response().await, watching.response().await];
     assert_eq!(
-        answers.each_ref().map(|answer| (answer.watch_id, answer.canceled)),
+        responses.each_ref().map(|response| (response.watch_id, response.canceled)),
         [(0, false), (-1, true), (1, false)]
     );
-    assert!(answers[1].cancel_reason.ends_with(EtcdError::PermissionDenied.text()), "{:?}", answers[1]);
+    assert!(responses[1].cancel_reason.ends_with(EtcdError::PermissionDenied.text()), "{:?}", responses[1]);
     let root = log_in(pair.source.channel(), "root").await;
     KvClient::with_interceptor(pair.source.channel(), root).put(put("b", "1")).await.unwrap();
     assert_eq!(watching.events(1).await[0].0, 1);
@@ -188,7 +189,7 @@ async fn the_second_level_checks_permissions_at_once_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_through_the_relay_applies_to_running_watches_before_it_is_answered() {
+async fn a_change_through_the_relay_applies_to_running_watches_before_it_returns() {
     let open = open_pair().await;
     let mut watching = Watching::open(open.relay.channel()).await;
     watching.watch(key("a")).await;

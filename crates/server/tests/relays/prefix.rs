@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tokio::time::Instant;
 
 use super::{CLUSTER, Pair, RELAY, SOURCE, member};
-use crate::auth::{log_in, set_up};
+use crate::harness::auth::{log_in, set_up};
 use crate::harness::{TestMember, get, put, until};
 use crate::watch::client::{HISTORY_READS, STREAMS, WATCHERS, Watching, everything, from, key, metric, with_notes};
 
@@ -20,7 +20,7 @@ async fn pair() -> Pair {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_source_answers_reads_that_exceed_the_prefix() {
+async fn the_source_serves_reads_that_exceed_the_prefix() {
     let pair = pair().await;
     for (start, end, value, by) in [
         ("b", "", "inside", RELAY),
@@ -54,7 +54,7 @@ async fn changes_of_other_keys_advance_the_revision() {
     assert_eq!(metric(&pair.relay, HISTORY_READS), 0, "recent commits must stay in memory");
 }
 
-/// The source answers no progress request on a stream with a watcher that starts after its newest revision.
+/// The source responds to no progress request on a stream with a watcher that starts after its newest revision.
 #[tokio::test(start_paused = true)]
 async fn a_forwarded_watcher_does_not_stall_the_copy() {
     let pair = pair().await;
@@ -107,7 +107,7 @@ async fn a_relay_needs_permission_only_for_its_prefix() {
     let mut kv = KvClient::with_interceptor(pair.relay.channel(), log_in(pair.relay.channel(), "root").await);
     for (name, is_local) in [("b", true), ("x", false)] {
         kv.put(put(name, "1")).await.unwrap();
-        let answer = kv.range(get(name)).await.unwrap().into_inner();
-        assert_eq!((answer.count, member(answer.header) == RELAY), (1, is_local));
+        let response = kv.range(get(name)).await.unwrap().into_inner();
+        assert_eq!((response.count, member(response.header) == RELAY), (1, is_local));
     }
 }

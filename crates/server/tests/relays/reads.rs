@@ -1,4 +1,4 @@
-//! Reads: which ones the relay answers, and that they see every write of the source.
+//! Reads: which ones the relay serves, and that they see every write of the source.
 
 use futures::future::join_all;
 use stentor_proto::EtcdError;
@@ -24,7 +24,7 @@ async fn a_linearizable_read_waits_until_the_copy_has_every_earlier_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_source_answers_while_the_copy_lags() {
+async fn the_source_serves_reads_while_the_copy_lags() {
     let pair = Pair::start().await;
     pair.is_copying.send_replace(false);
     pair.source.put("a", "1").await;
@@ -45,15 +45,15 @@ async fn reads_that_wait_share_one_question() {
         let mut kv = kv.clone();
         async move { kv.range(get("a")).await.unwrap().into_inner() }
     });
-    for answer in join_all(reads).await {
-        assert_eq!((answer.kvs.len(), member(answer.header)), (1, RELAY));
+    for response in join_all(reads).await {
+        assert_eq!((response.kvs.len(), member(response.header)), (1, RELAY));
     }
     let asked = pair.questions() - before;
     assert!((2..=10).contains(&asked), "{asked} questions for 101 reads");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transaction_that_only_reads_is_answered_by_the_relay() {
+async fn a_transaction_that_only_reads_is_served_by_the_relay() {
     let pair = Pair::start().await;
     pair.source.put("a", "1").await;
     let operation = |request| TxnRequest { success: vec![RequestOp { request: Some(request) }], ..Default::default() };

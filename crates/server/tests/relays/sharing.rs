@@ -27,14 +27,14 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use super::{CLUSTER, Pair};
-use crate::auth::{log_in, set_up};
 use crate::cluster::leases::{grant_many, renew_many};
+use crate::harness::auth::{log_in, set_up};
 use crate::harness::{TIMEOUT, TestMember, get, put, refused};
 use crate::watch::client::{UNSENT_BYTES, Watching, everything, from, metric};
 
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
-/// Starts a call with these bytes as its requests. Returns the body of the answer unread.
+/// Starts a call with these bytes as its requests. Returns the body of the response unread.
 async fn call(channel: &Channel, path: &str, requests: Vec<u8>) -> Body {
     let request = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
     let request = request.body(Body::new(axum::body::Body::from(requests))).unwrap();
@@ -60,8 +60,8 @@ async fn others_are_served(pair: &Pair) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unread_answers_stop_only_their_client() {
-    // The source has room for all answers, so no call waits there until the first ones count as stalled.
+async fn unread_responses_stop_only_their_client() {
+    // The source has room for all responses, so no call waits there until the first ones count as stalled.
     let source = TestMember::start(&[CLUSTER]).await;
     let pair = Pair::relay(source, |client| client).await;
     for key in ["big/1", "big/2", "big/3", "big/4", "big/5"] {
@@ -80,9 +80,9 @@ async fn unread_answers_stop_only_their_client() {
     }
     others_are_served(&pair).await;
     assert_eq!(pair.relay.kv().txn(transaction).await.unwrap().into_inner().responses.len(), 2);
-    let answer = slow.collect().await.unwrap();
-    assert_eq!(Status::from_header_map(answer.trailers().unwrap()).unwrap().code(), Code::Ok);
-    assert!(answer.to_bytes().len() > 4_000_000);
+    let response = slow.collect().await.unwrap();
+    assert_eq!(Status::from_header_map(response.trailers().unwrap()).unwrap().code(), Code::Ok);
+    assert!(response.to_bytes().len() > 4_000_000);
 }
 
 /// Starts a relay and a source with 64 MiB of buffers. A snapshot of the source exceeds the flow-control windows.
@@ -94,9 +94,9 @@ async fn with_large_source() -> Pair {
     Pair::relay(source, |client| client.credentials("root", "root's")).await
 }
 
-/// Reads the rest of an answer, and returns its status.
-async fn status_of(answer: Body) -> Status {
-    Status::from_header_map(answer.collect().await.unwrap().trailers().unwrap()).unwrap()
+/// Reads the rest of a response, and returns its status.
+async fn status_of(response: Body) -> Status {
+    Status::from_header_map(response.collect().await.unwrap().trailers().unwrap()).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +135,7 @@ async fn a_caller_without_permission_displaces_no_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_is_dropped_if_its_client_reads_nothing_for_30_seconds() {
+async fn a_response_is_dropped_if_its_client_reads_nothing_for_30_seconds() {
     let pair = with_large_source().await;
     let start = async || call(&pair.relay.channel(), SNAPSHOT, framed(&SnapshotRequest {})).await;
     let (paused, stalled) = (start().await, start().await);
@@ -201,9 +201,9 @@ async fn a_faulty_call_leaves_the_connections_to_the_source_alone() {
     let renewal = framed(&LeaseKeepAliveRequest { id: 7 });
     // A message that is too large, one that is cut off, and one that is invalid.
     for faulty in [&[0, 0x7f, 0, 0, 0][..], &[0, 0, 0, 0, 9, 8], &[0, 0, 0, 0, 1, 0xff]] {
-        let answer = call(&attacker, "/etcdserverpb.Lease/LeaseKeepAlive", [&renewal, faulty].concat()).await;
-        let answer = answer.collect().await.unwrap();
-        assert!(answer.trailers().and_then(Status::from_header_map).is_none_or(|status| status.code() != Code::Ok));
+        let response = call(&attacker, "/etcdserverpb.Lease/LeaseKeepAlive", [&renewal, faulty].concat()).await;
+        let response = response.collect().await.unwrap();
+        assert!(response.trailers().and_then(Status::from_header_map).is_none_or(|status| status.code() != Code::Ok));
         others_are_served(&pair).await;
     }
     let mut request = tonic::Request::new(put("k", "v"));

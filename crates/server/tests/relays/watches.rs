@@ -79,7 +79,7 @@ async fn watchers_from_any_revision_receive_the_events_of_the_source() {
                 }
             }
         }
-        // Without a watcher, a progress request has no answer.
+        // Without a watcher, a progress request has no response.
         let before = watching.ledger.watchers.len();
         watching.create(from(1, everything()));
         watching.until(|ledger| ledger.watchers.len() > before).await;
@@ -161,7 +161,7 @@ async fn a_slow_watcher_gets_events_from_the_source_after_the_copy_was_compacted
     let mut writer = Writer::new(&pair.source);
     // More than the connection and the recent commits in memory hold.
     let mut written = Vec::new();
-    while written.len() * 20_000 < stentor_watch::HubOptions::default().recent_bytes + (8 << 20) {
+    while written.len() * 20_000 < stentor_watch::engine::HubOptions::default().recent_bytes + (8 << 20) {
         written.push(writer.put("a", vec![b'v'; 20_000]).await);
     }
     pair.caught_up().await;

@@ -11,7 +11,7 @@ use stentor_harness::in_process::Disks;
 use stentor_mvcc::check::MAX_NESTED_TXNS;
 use stentor_mvcc::engine::memory::{self, MemoryEngine};
 use stentor_mvcc::engine::{Engine, EngineError};
-use stentor_mvcc::{KvHash, LogPosition, Options};
+use stentor_mvcc::{Hashed, KvHash, LogPosition, Options};
 use stentor_node::{Damage, Halt, Received, StartError, Storage};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -20,15 +20,15 @@ use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest, P
 use stentor_proto::log_entry::LogEntryError;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::{Identity, MemberRecord};
-use stentor_raft::log::{self, Durability, Entry, EntryKind, HardState, Log, Reading};
+use stentor_raft::log::{self, Durability, Entry, EntryKind, HardState, Log, ReadOnlyLog};
 use stentor_server::config::Config;
-use stentor_server::instance::Instance;
+use stentor_server::member::Member;
 use tokio::time::Instant;
 
 use crate::harness::{Setup, TestMember, put, refused, until};
 
-fn start(storage: Storage) -> Result<Instance, StartError> {
-    Instance::new(storage, &Config::from_flags(&[]).unwrap(), Setup::new(&[]).environment())
+fn start(storage: Storage) -> Result<Member, StartError> {
+    Member::new(storage, &Config::from_flags(&[]).unwrap(), Setup::new(&[]).environment())
 }
 
 /// Returns the error of a member that doesn't start on these disks.
@@ -40,7 +40,7 @@ fn refusal(disks: &Disks) -> StartError {
 }
 
 fn hash_of(server: &TestMember) -> KvHash {
-    server.member.node.view().hash_history(0).unwrap()
+    server.node.view().hash(Hashed::History(None)).unwrap()
 }
 
 /// The disk of the store has lost everything. All entries are applied again, with the same result.
@@ -57,22 +57,22 @@ async fn a_lost_store_is_rebuilt_from_the_log() {
     let action = AlarmAction::Activate.into();
     let alarm = AlarmType::Corrupt.into();
     server.maintenance().alarm(AlarmRequest { action, member_id: 3, alarm }).await.unwrap();
-    let before = server.member.node.view();
+    let before = server.node.view();
     let hash = hash_of(&server);
     let applied = before.applied();
-    let persisted = server.member.node.store().persisted_position().unwrap();
+    let persisted = server.node.store().persisted_position().unwrap();
     assert_eq!(persisted, LogPosition { term: 1, index: 1 }, "nothing of it is on disk yet");
-    let term = server.member.node.leadership.term();
+    let term = server.node.leadership.term();
 
     let server = server.crash().await;
-    let after = server.member.node.view();
+    let after = server.node.view();
     assert_eq!((after.revision(), after.keys()), (before.revision(), before.keys()));
     assert_eq!(hash_of(&server), hash);
     assert_eq!(after.leases().iter().count(), 1);
     assert_eq!(after.all_alarms().count(), 1);
     // The election has added one entry.
     assert_eq!(after.applied(), LogPosition { term: term + 1, index: applied.index + 1 });
-    assert_eq!(server.member.node.leadership.term(), term + 1);
+    assert_eq!(server.node.leadership.term(), term + 1);
 }
 
 /// Regardless of what was on disk when the power failed, each entry is applied once.
@@ -83,7 +83,7 @@ async fn the_log_is_replayed_from_the_stores_position() {
         for n in 0..round * 3 {
             server.put(&format!("{n}"), format!("{round}")).await;
             if n % 4 == round % 4 {
-                server.member.node.store().flush().unwrap();
+                server.node.store().flush().unwrap();
             }
         }
         let revision = server.revision();
@@ -113,11 +113,11 @@ async fn a_log_that_ends_before_the_store_is_refused() {
     let disks = server.disks().clone();
     let old = disks.log.copy();
     server.put("k", "2").await;
-    server.member.node.store().flush().unwrap();
+    server.node.store().flush().unwrap();
     server.stop().await;
     disks.engine().write_back();
     let error = refusal(&Disks::of(disks.engine(), old));
-    assert!(matches!(&error, StartError::Damaged(Damage::Apart { .. })), "{error}");
+    assert!(matches!(&error, StartError::Damaged(Damage::StoreOutsideLog { .. })), "{error}");
 }
 
 /// The first attempt must not leave a store behind that makes the second one look like a first start.
@@ -141,14 +141,14 @@ async fn a_log_that_does_not_belong_to_the_store_is_refused() {
     let log = server.disks().log.clone();
     let restored = Disks::new();
     let store = Store::open(MemoryEngine::open(&restored.engine()).unwrap(), Options::default()).unwrap();
-    let applied = server.member.node.view().applied();
+    let applied = server.node.view().applied();
     store.apply(&[], applied).unwrap();
     drop(store);
     server.put("k", "2").await;
     server.stop().await;
     restored.engine().write_back();
     let error = refusal(&Disks::of(restored.engine(), log));
-    assert!(matches!(error, StartError::Damaged(Damage::LogOfAnother)), "{error}");
+    assert!(matches!(error, StartError::Damaged(Damage::ForeignLog)), "{error}");
 }
 
 /// The log may extend from the position of the store to later entries.
@@ -163,7 +163,7 @@ async fn the_log_of_another_member_is_refused() {
     disks.engine().write_back();
     let exchanged = Disks::of(disks.engine(), log);
     let error = refusal(&exchanged);
-    assert!(matches!(error, StartError::Damaged(Damage::LogOfAnother)), "{error}");
+    assert!(matches!(error, StartError::Damaged(Damage::ForeignLog)), "{error}");
 }
 
 /// Received stores. `find` returns the last one first.
@@ -195,8 +195,8 @@ impl Received for Several {
 async fn the_received_store_that_matches_the_log_is_used() {
     let server = TestMember::start(&[]).await;
     let disks = server.disks().clone();
-    let identity = *server.member.node.identity();
-    let members: Vec<_> = server.member.node.view().members().iter().cloned().collect();
+    let identity = *server.node.identity();
+    let members: Vec<_> = server.node.view().members().iter().cloned().collect();
     server.stop().await;
     disks.engine().write_back();
     let received = |index| {
@@ -214,7 +214,7 @@ async fn the_received_store_that_matches_the_log_is_used() {
     drop(log);
     let several = Several(Mutex::new(vec![received(300), received(1_000), received(500)]));
     let server = start(Storage { received: Arc::new(several), ..disks.storage().unwrap() }).unwrap();
-    assert_eq!(server.member.node.view().applied().index, 1_001, "the election's entry");
+    assert_eq!(server.node.view().applied().index, 1_001, "the election's entry");
 }
 
 /// Checks that members can decode any accepted request from the log, also after a restart.
@@ -254,11 +254,11 @@ async fn a_store_without_a_log_gets_one() {
 
     let server = Setup::on_disks(disks, &[]).start().await;
     assert_eq!(server.revision(), revision.get());
-    assert_eq!((server.member.node.identity().cluster_id, server.member.node.identity().member_id), (5, 6));
-    assert_eq!(server.member.node.view().applied().index, position.index + 1, "the election's entry");
+    assert_eq!((server.node.identity().cluster_id, server.node.identity().member_id), (5, 6));
+    assert_eq!(server.node.view().applied().index, position.index + 1, "the election's entry");
     server.put("more", "v").await;
     let server = server.crash().await;
-    assert_eq!((server.member.node.view().keys(), server.revision()), (11, revision.get() + 1));
+    assert_eq!((server.node.view().keys(), server.revision()), (11, revision.get() + 1));
 }
 
 /// An entry of a later version stops the member. If it skipped the entry, its data would differ from other members.
@@ -294,7 +294,7 @@ async fn log_after_writes(flags: &[&str]) -> FaultyDisk {
     for n in 0..WRITES {
         kv.put(put("k", format!("{n}"))).await.unwrap();
     }
-    until(|| server.member.node.leadership.log_start() + 150 >= WRITES).await;
+    until(|| server.node.leadership.log_start() + 150 >= WRITES).await;
     assert!(begun.elapsed() < Duration::from_millis(500), "it waits for a timer: {:?}", begun.elapsed());
     let log = server.log().copy();
     let server = server.crash().await;
@@ -322,7 +322,7 @@ async fn a_log_in_memory_does_not_keep_a_second_copy_of_the_data() {
 
 #[tokio::test(start_paused = true)]
 async fn keep_log_preserves_the_files_of_deleted_entries() {
-    let log = Reading::of(Arc::new(log_after_writes(&["--keep-log"]).await)).unwrap().unwrap();
+    let log = ReadOnlyLog::open(Arc::new(log_after_writes(&["--keep-log"]).await)).unwrap().unwrap();
     // The initial membership counts as the first entry.
     let spans: Vec<_> = log.spans().iter().map(|span| (span.first(), span.last() > WRITES)).collect();
     assert_eq!(spans, [(2, true)]);

@@ -1,6 +1,5 @@
 //! Encrypted connections between members and with clients.
 
-pub(crate) mod clients;
 mod go;
 mod loading;
 mod members;
@@ -15,8 +14,8 @@ use stentor_transport::tls_config::TlsConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio_rustls::client::TlsStream;
 
-use self::clients::client;
 use crate::harness::TestMember;
+use crate::harness::tls::client;
 
 /// Address from which connections appear to come.
 const HERE: &str = "127.0.0.1";

@@ -14,10 +14,10 @@ async fn cancel_returns_the_id_and_revision() {
     let id = watching.watch(key("a")).await;
     let revision = server.put("b", "v").await;
     watching.cancel(id);
-    let answer = watching.response().await;
-    assert_eq!((answer.watch_id, answer.canceled, answer.created), (id, true, false));
-    assert_eq!((answer.compact_revision, answer.cancel_reason.as_str()), (0, ""));
-    assert_eq!(answer.header.unwrap().revision, revision);
+    let response = watching.response().await;
+    assert_eq!((response.watch_id, response.canceled, response.created), (id, true, false));
+    assert_eq!((response.compact_revision, response.cancel_reason.as_str()), (0, ""));
+    assert_eq!(response.header.unwrap().revision, revision);
 }
 
 #[tokio::test(start_paused = true)]

@@ -88,7 +88,7 @@ impl Watching {
         self.next().await.unwrap()
     }
 
-    /// Creates a watcher and returns its id. The next response must be the answer to this request.
+    /// Creates a watcher and returns its id. The next response must be the confirmation.
     pub(crate) async fn watch(&mut self, request: WatchCreateRequest) -> i64 {
         self.create(request);
         let created = self.response().await;
@@ -195,7 +195,7 @@ pub(crate) const STREAMS: &str = "etcd_debugging_mvcc_watch_stream_total";
 pub(crate) const SENT_BYTES: &str = "etcd_network_client_grpc_sent_bytes_total";
 pub(crate) const RECEIVED_BYTES: &str = "etcd_network_client_grpc_received_bytes_total";
 /// Bytes buffered by HTTP/2 for all clients.
-pub(crate) const UNSENT_BYTES: &str = "stentor_unsent_answer_bytes";
+pub(crate) const UNSENT_BYTES: &str = "stentor_unsent_response_bytes";
 pub(crate) const HISTORY_READS: &str = "stentor_watch_history_reads_total";
 /// Bytes held by all watchers, updated every second.
 pub(crate) const HELD_BYTES: &str = "stentor_watch_held_bytes";

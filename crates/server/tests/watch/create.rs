@@ -18,16 +18,16 @@ fn with_id(watch_id: i64, request: WatchCreateRequest) -> WatchCreateRequest {
 /// Checks that the next response refuses the request for this reason.
 async fn refused(watching: &mut Watching, request: WatchCreateRequest, reason: &str) {
     watching.create(request);
-    let answer = watching.response().await;
+    let response = watching.response().await;
     let expected = WatchResponse {
-        header: answer.header,
+        header: response.header,
         watch_id: NOBODY,
         created: true,
         canceled: true,
         cancel_reason: reason.to_owned(),
         ..WatchResponse::default()
     };
-    assert_eq!(answer, expected);
+    assert_eq!(response, expected);
 }
 
 /// Returns the keys for which a watcher with this request receives events, if all of `keys` are put.
@@ -209,7 +209,7 @@ async fn filters_remove_only_their_kind_of_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn concurrent_creates_are_answered_in_order() {
+async fn concurrent_creates_are_confirmed_in_order() {
     let server = TestMember::start(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
     watching.create(key("a"));
@@ -260,7 +260,7 @@ async fn a_create_at_zero_during_heavy_writes_leaves_no_gap() {
         .collect();
     let mut amid = 0;
     for _ in 0..ROUNDS {
-        // The answer to this request follows the events of the previous watcher.
+        // The response to this request follows the events of the previous watcher.
         watching.create(everything());
         let id = watching.ledger.watchers.len() as i64;
         watching.until(|ledger| ledger.watchers.contains_key(&id)).await;

@@ -33,7 +33,7 @@ struct Reached {
     events: usize,
     previous: usize,
     fragments: usize,
-    notes: usize,
+    notifications: usize,
     compacted: usize,
     cancelled: usize,
     resumed: usize,
@@ -47,7 +47,7 @@ impl Reached {
         for seen in ledger.all() {
             self.events += seen.events.len();
             self.previous += seen.events.iter().filter(|event| event.prev_kv.is_some()).count();
-            self.notes += usize::from(seen.noted > 0);
+            self.notifications += usize::from(seen.noted > 0);
             self.cancelled += usize::from(seen.cancel.is_some());
             self.compacted += usize::from(seen.cancel.as_ref().is_some_and(|cancel| cancel.compact_revision != 0));
         }
@@ -177,7 +177,7 @@ impl Run {
 
     async fn compact(&mut self) {
         let newest = self.server.revision();
-        let compacted = self.server.member.node.view().compacted().map_or(0, |revision| revision.get());
+        let compacted = self.server.node.view().compacted().map_or(0, |revision| revision.get());
         let revision = newest - self.random.random_range(0..6);
         if revision > compacted {
             self.writer.compact(revision).await;
@@ -207,8 +207,8 @@ impl Run {
         for stream in 0..STREAMS {
             while self.streams[stream].ledger.live().next().is_some() {
                 self.streams[stream].progress();
-                let answer = timeout(std::time::Duration::from_secs(1), self.streams[stream].next());
-                if let Ok(response) = answer.await
+                let next = timeout(std::time::Duration::from_secs(1), self.streams[stream].next());
+                if let Ok(response) = next.await
                     && response.unwrap().watch_id != NOBODY
                 {
                     continue;
@@ -247,7 +247,7 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// etcd 15248, too: a watcher that is resumed behind a note gets nothing twice.
+/// etcd 15248, too: a watcher that is resumed behind a notification gets nothing twice.
 #[tokio::test(start_paused = true)]
 async fn random_runs_keep_every_guarantee() {
     let cases = (number("STENTOR_CASES", 4_000) / 200).max(1);
@@ -263,7 +263,7 @@ async fn random_runs_keep_every_guarantee() {
         all.events += reached.events;
         all.previous += reached.previous;
         all.fragments += reached.fragments;
-        all.notes += reached.notes;
+        all.notifications += reached.notifications;
         all.compacted += reached.compacted;
         all.cancelled += reached.cancelled;
         all.resumed += reached.resumed;
@@ -271,12 +271,12 @@ async fn random_runs_keep_every_guarantee() {
     }
     println!("{cases} runs reached {all:?}");
     if cases >= 20 {
-        let Reached { events, previous, fragments, notes, compacted, cancelled, resumed, refused } = all;
+        let Reached { events, previous, fragments, notifications, compacted, cancelled, resumed, refused } = all;
         for (what, count) in [
             ("events", events),
             ("previous values", previous),
             ("fragments", fragments),
-            ("watchers with notes", notes),
+            ("watchers with notifications", notifications),
             ("compaction cancels", compacted),
             ("cancels", cancelled),
             ("resumed watchers", resumed),

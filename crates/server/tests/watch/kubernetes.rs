@@ -64,10 +64,10 @@ async fn a_list_and_the_watch_from_its_revision_miss_nothing() {
     assert!(!is_put(deleted) && deleted.prev_kv.as_ref().unwrap().value == "2");
 }
 
-/// The API server asks every 100 ms while a read waits. Each request must be answered before the next one, with a
+/// The API server asks every 100 ms while a read waits. Each request must get a response before the next one, with a
 /// revision that the read can use.
 #[tokio::test(start_paused = true)]
-async fn frequent_progress_requests_are_all_answered() {
+async fn frequent_progress_requests_all_get_responses() {
     let server = TestMember::start(&[NO_TICKS]).await;
     let mut cache = cache(&server).await;
     let started = server.put("/registry/pods/default/a", "1").await;
@@ -84,7 +84,7 @@ async fn frequent_progress_requests_are_all_answered() {
                 break;
             }
         }
-        assert_eq!(asked.elapsed(), Duration::ZERO, "the answer must not wait for a timer");
+        assert_eq!(asked.elapsed(), Duration::ZERO, "the response must not wait for a timer");
         sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(cache.seen(id).events.len(), 26);
@@ -112,8 +112,13 @@ async fn progress_of_an_idle_resource_follows_the_store() {
     let id = cache.watch(pods(0)).await;
     for _ in 0..5 {
         let newest = server.put("/registry/leases/node", "v").await;
-        let note = cache.response().await;
-        assert!(is_progress(&note) && note.watch_id == id && note.header.unwrap().revision == newest, "{note:?}");
+        let notification = cache.response().await;
+        assert!(
+            is_progress(&notification)
+                && notification.watch_id == id
+                && notification.header.unwrap().revision == newest,
+            "{notification:?}"
+        );
     }
 }
 
@@ -131,9 +136,11 @@ async fn watches_end_with_a_reason() {
     let negative = from(-1, range(PODS, PODS_END));
     for refused in [negative, range("b", "a")] {
         cache.create(refused);
-        let answer = cache.response().await;
-        assert!(answer.created && answer.canceled && answer.watch_id == NOBODY && !answer.cancel_reason.is_empty());
-        assert_eq!(answer.compact_revision, 0);
+        let response = cache.response().await;
+        assert!(
+            response.created && response.canceled && response.watch_id == NOBODY && !response.cancel_reason.is_empty()
+        );
+        assert_eq!(response.compact_revision, 0);
     }
     assert_eq!(EtcdError::Compacted.text(), "etcdserver: mvcc: required revision has been compacted");
 }

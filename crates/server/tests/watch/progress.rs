@@ -16,7 +16,7 @@ const WHILE: Duration = Duration::from_secs(50);
 const NO_TICKS: &str = "--watch-progress-notify-interval=100h";
 
 /// Returns the watcher and the revision of a progress notification, which must contain nothing else.
-fn note(response: &WatchResponse) -> (i64, i64) {
+fn notification(response: &WatchResponse) -> (i64, i64) {
     let revision = response.header.unwrap().revision;
     let bare = WatchResponse { header: response.header, watch_id: response.watch_id, ..WatchResponse::default() };
     assert_eq!(*response, bare);
@@ -29,7 +29,7 @@ async fn silent(watching: &mut Watching) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_progress_request_is_answered_once_per_stream() {
+async fn a_progress_request_gets_one_response_per_stream() {
     let server = TestMember::start(&[NO_TICKS]).await;
     let mut watching = Watching::open(server.channel()).await;
     for name in ["a", "b", "c"] {
@@ -37,7 +37,7 @@ async fn a_progress_request_is_answered_once_per_stream() {
     }
     let revision = server.put("other", "v").await;
     watching.progress();
-    assert_eq!(note(&watching.response().await), (NOBODY, revision));
+    assert_eq!(notification(&watching.response().await), (NOBODY, revision));
     assert!(watching.ledger.watchers.values().all(|seen| seen.noted == revision));
     silent(&mut watching).await;
 }
@@ -64,14 +64,14 @@ async fn progress_requests_wait_for_unsynced_watchers() {
     let live = watching.watch(key("b")).await;
     let behind = watching.watch(from(1, key("a"))).await;
     (0..5).for_each(|_| watching.progress());
-    let mut notes = Vec::new();
-    while notes.is_empty() {
+    let mut notifications = Vec::new();
+    while notifications.is_empty() {
         let response = watching.response().await;
         if response.events.is_empty() {
-            notes.push(note(&response));
+            notifications.push(notification(&response));
         }
     }
-    assert_eq!(notes, [(NOBODY, newest)]);
+    assert_eq!(notifications, [(NOBODY, newest)]);
     assert_eq!((watching.seen(behind).events.len(), watching.seen(live).events.len()), (240, 0));
     silent(&mut watching).await;
 }
@@ -90,11 +90,11 @@ async fn progress_requests_wait_for_future_watchers() {
         silent(&mut watching).await;
     }
     server.put("a", "v").await;
-    assert_eq!(note(&watching.response().await), (NOBODY, now + 3));
+    assert_eq!(notification(&watching.response().await), (NOBODY, now + 3));
     silent(&mut watching).await;
 }
 
-/// etcd 15220: a note overtook events. The ledger bears none that does.
+/// etcd 15220: a progress notification overtook events. The ledger fails the test if one does.
 #[tokio::test(start_paused = true)]
 async fn progress_follows_the_events_it_covers() {
     let server = TestMember::start(&[NO_TICKS]).await;
@@ -108,11 +108,11 @@ async fn progress_follows_the_events_it_covers() {
         last = writer.put("a", format!("{n}")).await;
         watching.progress();
     }
-    let mut notes = 0;
+    let mut notifications = 0;
     while watching.seen(0).noted < last {
-        notes += usize::from(watching.response().await.watch_id == NOBODY);
+        notifications += usize::from(watching.response().await.watch_id == NOBODY);
     }
-    assert!(notes > 0 && watching.ledger.watchers.values().all(|seen| seen.events.len() == 200));
+    assert!(notifications > 0 && watching.ledger.watchers.values().all(|seen| seen.events.len() == 200));
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,7 +143,7 @@ async fn only_idle_watchers_receive_periodic_progress() {
     let future = watching.watch(with_notes(from(1_000, key("quiet")))).await;
     let mute = watching.watch(key("quiet")).await;
     let begun = Instant::now();
-    let mut notes = Vec::new();
+    let mut notifications = Vec::new();
     while begun.elapsed() < Duration::from_secs(120) {
         // The busy watcher gets one event between any two ticks.
         server.put("busy", "v").await;
@@ -151,14 +151,14 @@ async fn only_idle_watchers_receive_periodic_progress() {
         while let Ok(response) = tokio::time::timeout_at(until, watching.next()).await {
             let response = response.unwrap();
             if response.events.is_empty() {
-                notes.push(note(&response));
+                notifications.push(notification(&response));
             }
         }
     }
     // Notifications arrive every 10 to 11 s, and contain the revision of the store.
-    assert!((10..=12).contains(&notes.len()), "{notes:?}");
-    assert!(notes.iter().all(|(id, _)| *id == quiet), "{notes:?}");
-    assert!(notes.is_sorted_by(|a, b| a.1 < b.1), "{notes:?}");
+    assert!((10..=12).contains(&notifications.len()), "{notifications:?}");
+    assert!(notifications.iter().all(|(id, _)| *id == quiet), "{notifications:?}");
+    assert!(notifications.is_sorted_by(|a, b| a.1 < b.1), "{notifications:?}");
     let told = |id| watching.seen(id).noted;
     assert_eq!((told(busy), told(future), told(mute)), (0, 0, 0));
 }
@@ -173,7 +173,7 @@ async fn compaction_sends_progress_to_idle_watchers() {
     let mut writer = Writer::new(&server);
     let newest = writer.bulk("busy", 50, 10).await;
     server.kv().compact(CompactionRequest { revision: newest - 5, physical: false }).await.unwrap();
-    let (id, revision) = note(&watching.response().await);
+    let (id, revision) = notification(&watching.response().await);
     assert_eq!(id, quiet);
     assert!(revision >= newest - 5, "{revision}");
     // The watch can resume from this revision.
@@ -186,7 +186,7 @@ async fn compaction_sends_progress_to_idle_watchers() {
 
 /// The notifications concern the whole store. The client requests them and then stops writing.
 #[tokio::test(start_paused = true)]
-async fn progress_requests_are_answered_under_load() {
+async fn progress_requests_are_served_under_load() {
     let server = TestMember::start(&[NO_TICKS]).await;
     let mut watching = Watching::open(server.channel()).await;
     watching.watch(everything()).await;
@@ -208,7 +208,7 @@ async fn progress_requests_are_answered_under_load() {
         loop {
             let response = watching.response().await;
             if response.events.is_empty() {
-                let (id, revision) = note(&response);
+                let (id, revision) = notification(&response);
                 assert!(id == NOBODY && revision >= asked_at, "{revision} after {asked_at}");
                 most = most.max(revision - asked_at);
                 break;
@@ -216,7 +216,7 @@ async fn progress_requests_are_answered_under_load() {
         }
     }
     writers.iter().for_each(tokio::task::JoinHandle::abort);
-    assert!(most < 2_000, "{most} writes were made before an answer");
+    assert!(most < 2_000, "{most} writes were made before a response");
 }
 
 /// Clients such as TiDB's PD use the request as a heartbeat.

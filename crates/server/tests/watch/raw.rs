@@ -127,7 +127,7 @@ impl RawWatch {
     /// Takes the next bytes, and extends the window by the same amount. Returns the status at the end of the stream.
     async fn take(&mut self) -> Result<(), Status> {
         if let Some(response) = self.response.take() {
-            self.body = Some(timeout(TIMEOUT, response).await.expect("no answer").unwrap().into_body());
+            self.body = Some(timeout(TIMEOUT, response).await.expect("no response").unwrap().into_body());
         }
         let body = self.body.as_mut().unwrap();
         let Some(data) = timeout(TIMEOUT, body.data()).await.expect("nothing came") else {
@@ -160,7 +160,7 @@ impl RawWatch {
         }
     }
 
-    /// Creates a watcher and returns its id. The next response must be the answer to this request.
+    /// Creates a watcher and returns its id. The next response must be the confirmation.
     pub(crate) async fn watch(&mut self, request: WatchCreateRequest) -> i64 {
         self.create(request);
         let created = self.response().await;

@@ -78,7 +78,7 @@ async fn large_lists_do_not_hold_up_events(
     assert!(most <= bound, "{most} bytes of lists came between a write and its event");
 }
 
-/// etcd 15402: large answers starved the watch streams of their connection.
+/// etcd 15402: large responses starved the watch streams of their connection.
 #[tokio::test(start_paused = true)]
 async fn etcd_15402_large_lists_in_a_loop_do_not_hold_up_events() {
     let server = TestMember::start(&[]).await;
@@ -157,7 +157,7 @@ async fn etcd_17529_hundreds_of_watchers_with_prev_kv_on_one_stream_lose_nothing
     }
 }
 
-/// etcd 22264: catching up re-scanned history on each pass, under the writers' lock. Here a write's answer is
+/// etcd 22264: catching up re-scanned history on each pass, under the writers' lock. Here a write's response is
 /// never behind more than one bounded read of history.
 #[tokio::test(start_paused = true)]
 async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
@@ -190,7 +190,7 @@ async fn etcd_22264_writes_go_on_beside_many_that_catch_up() {
         (writes, amid)
     };
     let (_, (writes, amid)) = tokio::join!(replays, writes);
-    assert!(amid >= 5 && writes > amid, "only {amid} of {writes} writes were answered during the replays");
+    assert!(amid >= 5 && writes > amid, "only {amid} of {writes} writes were acknowledged during the replays");
     assert!(metric(&server, HISTORY_READS) > 0);
 }
 

@@ -277,9 +277,9 @@ async fn stalled_streams_hold_a_bounded_amount() {
         writer.put(format!("k{}", n % 5), vec![b'v'; VALUE]).await;
     }
     let produced = metric(&server, SENT_BYTES) - before;
-    let answers = 1_500 * 100;
+    let responses = 1_500 * 100;
     let each = u64::from(SMALL_WINDOW) + HELD;
-    let bound = answers + STALLED * each;
+    let bound = responses + STALLED * each;
     assert!(produced <= bound, "{produced} bytes were made for {STALLED} stalled streams, {bound} may be");
     let due = 1_500 * VALUE as u64 * STALLED;
     assert!(due > 20 * bound, "{due} were due");
@@ -320,7 +320,7 @@ async fn a_stalled_connection_holds_a_bounded_amount_per_stream() {
     }
 }
 
-/// Answers that are not taken keep the server from reading further requests.
+/// Responses that are not read keep the server from reading further requests.
 #[tokio::test(start_paused = true)]
 async fn requests_of_a_stalled_client_do_not_fill_memory() {
     const CREATES: usize = 20_000;

@@ -45,7 +45,7 @@ async fn a_half_closed_stream_continues() {
 }
 
 #[tokio::test]
-async fn requests_are_answered_in_order() {
+async fn responses_keep_the_order_of_requests() {
     let server = TestMember::start_on_tcp(&[]).await;
     let mut watching = Watching::open(server.channel()).await;
     for _ in 0..500 {
@@ -60,8 +60,8 @@ async fn requests_are_answered_in_order() {
     }
     let cancelled = watching.next().await.unwrap();
     assert!(cancelled.canceled && cancelled.watch_id == 7);
-    let note = watching.next().await.unwrap();
-    assert_eq!((note.watch_id, note.header.unwrap().revision, note.events.len()), (-1, 1, 0));
+    let notification = watching.next().await.unwrap();
+    assert_eq!((notification.watch_id, notification.header.unwrap().revision, notification.events.len()), (-1, 1, 0));
     server.stop().await;
 }
 
@@ -74,8 +74,8 @@ async fn shutdown_sends_final_progress_and_unavailable() {
     assert!(watching.next().await.unwrap().created);
     let revision = server.put("other", "x").await;
     let stopping = tokio::spawn(server.stop());
-    let note = watching.next().await.unwrap();
-    assert_eq!((note.watch_id, note.header.unwrap().revision), (0, revision));
+    let notification = watching.next().await.unwrap();
+    assert_eq!((notification.watch_id, notification.header.unwrap().revision), (0, revision));
     let end = watching.next().await.unwrap_err();
     assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: server stopped"));
     stopping.await.unwrap();
@@ -89,13 +89,13 @@ async fn progress_notifications_use_the_configured_interval() {
     watching.create(key("mute"));
     assert!(watching.next().await.unwrap().created && watching.next().await.unwrap().created);
     let revision = server.put("other", "x").await;
-    let mut notes = Vec::new();
-    while notes.last() != Some(&revision) {
-        let note = watching.next().await.unwrap();
-        assert!(note.watch_id == 0 && note.events.is_empty());
-        notes.push(note.header.unwrap().revision);
+    let mut notifications = Vec::new();
+    while notifications.last() != Some(&revision) {
+        let notification = watching.next().await.unwrap();
+        assert!(notification.watch_id == 0 && notification.events.is_empty());
+        notifications.push(notification.header.unwrap().revision);
     }
-    assert!(notes.is_sorted());
+    assert!(notifications.is_sorted());
     server.stop().await;
 }
 

@@ -30,8 +30,8 @@ impl Writer {
 
     /// Deletes a range. Returns the revision and the number of deleted keys.
     pub(crate) async fn delete(&mut self, key: &str, end: &str) -> (i64, i64) {
-        let answer = self.kv.delete_range(delete_of(key, end)).await.unwrap().into_inner();
-        (revision(answer.header), answer.deleted)
+        let response = self.kv.delete_range(delete_of(key, end)).await.unwrap().into_inner();
+        (revision(response.header), response.deleted)
     }
 
     /// Runs a transaction with these operations and returns the revision.

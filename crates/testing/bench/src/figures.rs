@@ -76,6 +76,15 @@ pub(crate) struct Figure {
     /// The only correct value, if there is one.
     #[serde(skip)]
     wanted: Option<f64>,
+    /// The first of the errors that this figure counts.
+    #[serde(skip)]
+    pub(crate) first_error: Option<String>,
+}
+
+impl Figure {
+    fn new(name: impl Into<String>, unit: Unit, value: f64) -> Figure {
+        Figure { name: name.into(), unit, value, spread: None, wanted: None, first_error: None }
+    }
 }
 
 impl fmt::Display for Figure {
@@ -94,7 +103,7 @@ pub(crate) struct Figures(pub(crate) Vec<Figure>);
 
 impl Figures {
     pub(crate) fn push(&mut self, name: impl Into<String>, unit: Unit, value: f64) {
-        self.0.push(Figure { name: name.into(), unit, value, spread: None, wanted: None });
+        self.0.push(Figure::new(name, unit, value));
     }
 
     /// Adds the ratio of two values.
@@ -104,9 +113,13 @@ impl Figures {
 
     /// Adds a count. Any value other than `wanted` means a server error.
     pub(crate) fn exactly(&mut self, name: impl Into<String>, count: u64, wanted: u64) {
-        let value = count as f64;
-        let wanted = Some(wanted as f64);
-        self.0.push(Figure { name: name.into(), unit: Unit::Count, value, spread: None, wanted });
+        self.0.push(Figure { wanted: Some(wanted as f64), ..Figure::new(name, Unit::Count, count as f64) });
+    }
+
+    /// Adds a count of errors that don't fail the round.
+    pub(crate) fn errors(&mut self, name: &str, count: u32, first: Option<anyhow::Error>) {
+        let first_error = first.map(|error| format!("{error:#}"));
+        self.0.push(Figure { first_error, ..Figure::new(name, Unit::Count, count.into()) });
     }
 
     /// Adds p50 and p99 of a latency.
@@ -140,9 +153,9 @@ impl Figures {
     }
 
     /// Adds the number of responses, of wrong ones, and of refused calls.
-    pub(crate) fn answers(&mut self, done: &Done) {
-        self.push("answers", Unit::Count, done.calls as f64);
-        self.exactly("wrong answers", done.wrong, 0);
+    pub(crate) fn responses(&mut self, done: &Done) {
+        self.push("responses", Unit::Count, done.calls as f64);
+        self.exactly("wrong responses", done.wrong, 0);
         self.push("refused", Unit::Count, done.refused as f64);
     }
 
@@ -168,6 +181,11 @@ impl Figures {
 
     pub(crate) fn get(&self, name: &str) -> Option<f64> {
         Some(self.find(name)?.value)
+    }
+
+    /// Returns the ratio of a figure to that of a peer, if both are known.
+    pub(crate) fn compared_with(&self, peer: &Figures, name: &str) -> Option<f64> {
+        Some(self.get(name)? / peer.get(name).filter(|theirs| *theirs > 0.0)?)
     }
 
     /// Lists server errors: missing, repeated or reordered events, and wrong responses.
@@ -213,11 +231,11 @@ mod tests {
         let faults = |received, disordered, wrong| {
             let mut figures = Figures::default();
             figures.delivery(Delivery { expected: 100, received, disordered });
-            figures.answers(&Done { calls: 10, wrong, refused: 3, ..Done::default() });
+            figures.responses(&Done { calls: 10, wrong, refused: 3, ..Done::default() });
             figures.faults()
         };
         assert!(faults(100, 0, 0).is_empty(), "refusals are no faults");
         assert_eq!(faults(99, 0, 0), ["events received: 99, not 100"]);
-        assert_eq!(faults(100, 2, 1), ["events out of order or twice: 2, not 0", "wrong answers: 1, not 0"]);
+        assert_eq!(faults(100, 2, 1), ["events out of order or twice: 2, not 0", "wrong responses: 1, not 0"]);
     }
 }

@@ -21,7 +21,7 @@ impl Goal {
     pub(crate) fn is_reached(&self, stentor: &Figures, peer: &Figures) -> Option<bool> {
         let Goal(figure, limit) = *self;
         let ours = stentor.get(figure)?;
-        let ratio = || Some(ours / peer.get(figure).filter(|theirs| *theirs > 0.0)?);
+        let ratio = || stentor.compared_with(peer, figure);
         Some(match limit {
             Limit::TimesAtMost(limit) => ratio()? <= limit,
             Limit::TimesAtLeast(limit) => ratio()? >= limit,

@@ -2,12 +2,12 @@
 //!
 //! Each of the [`rows`] puts a [`load`] on a [`target`] and returns [`figures`], some of which have [`goals`]. The most
 //! important ones are the server's CPU times, because elapsed time also depends on the generator if both share a
-//! machine. [`compare`] alternates between two servers, [`report`] prints the results, and [`page`] publishes them.
+//! machine. The [`driver`] runs them on one or two servers, [`report`] prints the results, and [`page`] publishes them.
 
 mod account;
 mod certificates;
-mod compare;
 mod database;
+mod driver;
 mod figures;
 mod goals;
 mod load;
@@ -15,20 +15,19 @@ mod origin;
 mod page;
 mod report;
 mod rows;
-mod sweep;
+mod size;
 mod target;
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::compare::{Run, Servers};
-use crate::origin::Origin;
-use crate::rows::{ROWS, Row, Size, large};
+use crate::driver::{Driver, Peer, Subject};
+use crate::rows::{ROWS, Row, large, sweep};
+use crate::size::Size;
 use crate::target::Setup;
 
 /// Measures the performance and resource usage of etcd v3 servers
@@ -39,17 +38,16 @@ struct Cli {
     command: Option<Command>,
     #[arg(required = true)]
     suite: Option<Suite>,
-    /// Rows to run instead of those of the suite; the command `list` describes them
-    #[arg(value_parser = PossibleValuesParser::new(ROWS.iter().map(|row| row.name)).try_map(|name| Row::named(&name)))]
-    rows: Vec<&'static Row>,
+    /// Rows to run instead of those of the suite. For `sweep`, names of cells or parts of them: get/calls/30, lock,
+    /// distance/1000, burst. The command `list` describes both
+    rows: Vec<String>,
     #[command(flatten)]
-    servers: Servers,
+    subject: Subject,
+    #[command(flatten)]
+    peer: Peer,
     /// Rounds of each row; the median is reported [default: 3 for `headline` and `full`, otherwise 1]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Commit of Stentor's binary, shown in the report
-    #[arg(long)]
-    commit: Option<String>,
     /// Also write the results to this JSON file, after each row
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -65,8 +63,6 @@ struct Cli {
 enum Command {
     /// Measure operations on a whole store of millions of keys, and sustained writes to it
     Large(large::Options),
-    /// Search for loads under which the server fails, or is slower than the peer
-    Sweep(sweep::Options),
     /// Describe the rows, and the cells of the sweep
     List,
     /// Update the documents of a clone from its saved figures, without measuring
@@ -83,6 +79,8 @@ enum Suite {
     Postgres,
     /// All rows except those on PostgreSQL, at full size
     Full,
+    /// Search for loads under which the server fails, or is slower than the peer
+    Sweep,
 }
 
 impl Suite {
@@ -92,7 +90,21 @@ impl Suite {
             Suite::Headline => page::figures_of(row).next().is_some(),
             Suite::Postgres => row.setup == Setup::Postgres,
             Suite::Full => row.setup != Setup::Postgres,
+            Suite::Sweep => false,
         }
+    }
+}
+
+impl Cli {
+    /// Checks what clap can't, and returns the suite with the rows to run.
+    fn select(&self) -> Result<(Suite, Vec<&'static Row>)> {
+        let suite = self.suite.context("choose a suite")?;
+        ensure!(suite == Suite::Headline || self.docs.is_none(), "the documents show only the suite `headline`");
+        if self.rows.is_empty() || suite == Suite::Sweep {
+            ensure!(self.subject.endpoint.is_none(), "--endpoint works only with rows that you name");
+            return Ok((suite, ROWS.iter().filter(|row| suite.includes(row)).collect()));
+        }
+        Ok((suite, self.rows.iter().map(|name| Row::named(name)).collect::<Result<_>>()?))
     }
 }
 
@@ -108,7 +120,7 @@ fn main() -> Result<()> {
         let mut hangup = signal(SignalKind::hangup())?;
         // Dropping the run kills its servers and removes their data.
         tokio::select! {
-            result = run(&cli) => result,
+            result = run(cli) => result,
             _ = interrupt.recv() => bail!("interrupted"),
             _ = terminate.recv() => bail!("terminated"),
             _ = hangup.recv() => bail!("the terminal was closed"),
@@ -116,10 +128,9 @@ fn main() -> Result<()> {
     })
 }
 
-async fn run(cli: &Cli) -> Result<()> {
+async fn run(cli: Cli) -> Result<()> {
     match &cli.command {
-        Some(Command::Large(options)) => return large::run(options).await,
-        Some(Command::Sweep(options)) => return sweep::run(options).await,
+        Some(Command::Large(options)) => return large::run(options, Size::Full).await,
         Some(Command::Render { root }) => return page::render(root),
         Some(Command::List) => {
             ROWS.iter().for_each(|row| println!("{:<24}{}", row.name, row.load));
@@ -128,27 +139,22 @@ async fn run(cli: &Cli) -> Result<()> {
         }
         None => {}
     }
-    let suite = cli.suite.context("choose a suite")?;
-    ensure!(suite == Suite::Headline || cli.docs.is_none(), "the documents show only the suite `headline`");
+    let (suite, rows) = cli.select()?;
     let size = cli.size.unwrap_or(if suite == Suite::Quick { Size::Quick } else { Size::Full });
-    let rounds = cli.rounds.unwrap_or(if matches!(suite, Suite::Headline | Suite::Full) { 3 } else { 1 });
-    let of_suite = || ROWS.iter().filter(|row| suite.includes(row)).collect();
-    let origin = Origin::here(cli.commit.clone(), cli.servers.describe_peers()?)?;
-    println!("{origin}");
-    let json = cli.docs.as_ref().map(|root| root.join(page::FIGURES)).or(cli.json.clone());
-    let mut run = Run { origin, size, outcomes: Vec::new() };
-    for row in if cli.rows.is_empty() { of_suite() } else { cli.rows.clone() } {
-        let outcome = cli.servers.compare(row, size, rounds).await;
-        println!("\n{}\n{}", row.name, report::figures(&outcome).aligned());
-        outcome.failures.iter().chain(&outcome.remarks).for_each(|note| println!("  {note}"));
-        run.outcomes.push(outcome);
-        if let Some(path) = &json {
-            report::write(path, &(serde_json::to_string(&run)? + "\n"))?;
-        }
+    let mut driver = Driver::new(cli.subject, cli.peer, size)?;
+    driver.rounds = cli.rounds.unwrap_or(if matches!(suite, Suite::Headline | Suite::Full) { 3 } else { 1 });
+    driver.json = cli.docs.as_ref().map(|root| root.join(page::FIGURES)).or(cli.json);
+    if suite == Suite::Sweep {
+        return sweep::run(&mut driver, &cli.rows).await;
     }
-    println!("\n{}", report::goals(&run.outcomes, size)?.aligned());
+    for row in rows {
+        let outcome = driver.measure(row).await;
+        driver.record(outcome)?;
+    }
+    let outcomes = &driver.run.outcomes;
+    println!("\n{}", rows::goals(outcomes, size)?.aligned());
     cli.docs.iter().try_for_each(|root| page::render(root))?;
-    let failed: Vec<_> = run.outcomes.iter().filter(|outcome| !outcome.failures.is_empty()).map(|o| &*o.row).collect();
+    let failed: Vec<_> = outcomes.iter().filter(|outcome| !outcome.failures.is_empty()).map(|o| &*o.row).collect();
     ensure!(failed.is_empty(), "rounds of these rows have failed: {}", failed.join(", "));
     Ok(())
 }
@@ -160,13 +166,22 @@ mod tests {
     #[test]
     fn running_servers_need_named_rows() {
         let parse = |line: &str| Cli::try_parse_from(format!("stentor-bench {line}").split(' '));
-        assert_eq!(parse("quick get page --endpoint 127.0.0.1:1").unwrap().rows.len(), 2);
+        assert_eq!(parse("quick get page --endpoint 127.0.0.1:1").unwrap().select().unwrap().1.len(), 2);
         assert!(parse("headline --server a --peer b --docs c --commit d").is_ok());
         assert!(parse("headline get --server a --peer b --docs c --commit d").is_err());
         assert!(parse("postgres --server a --kine b").is_ok());
         assert!(parse("large restart --server a --keys 1M").is_ok());
-        for line in ["large", "quick --endpoint 127.0.0.1:1", "quick", "quick nothing --server a"] {
-            assert!(parse(line).is_err(), "{line}");
+        assert!(parse("sweep lock/30 --server a --peer b").is_ok());
+        for line in [
+            "large",
+            "quick",
+            "quick --endpoint 127.0.0.1:1",
+            "quick nothing --server a",
+            "quick get --endpoint 127.0.0.1:1 --peer a",
+            "quick --server a --peer b --kine c",
+            "sweep lock --endpoint 127.0.0.1:1",
+        ] {
+            assert!(!parse(line).is_ok_and(|cli| cli.command.is_some() || cli.select().is_ok()), "{line}");
         }
     }
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 
 use self::Kind::{Cpu, Mean, Median, Memory, P99, Rate};
 use crate::account::STOLEN;
-use crate::compare::Run;
+use crate::driver::Run;
 use crate::figures::{Figure, Unit};
 use crate::report::{Table, read, with_generated_part, write};
 use crate::rows::{ROWS, Row};
@@ -189,10 +189,10 @@ pub(crate) fn render(root: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compare::Outcome;
+    use crate::driver::Outcome;
     use crate::figures::Figures;
     use crate::origin::Origin;
-    use crate::rows::Size;
+    use crate::size::Size;
 
     #[test]
     fn the_documents_show_the_saved_figures() {

@@ -5,9 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::compare::Outcome;
+use crate::driver::Outcome;
 use crate::figures::Figures;
-use crate::rows::{Row, Size};
 
 /// Beginnings of the lines around the generated part of a page.
 const BEGIN: &str = "<!-- measured: written by";
@@ -38,10 +37,10 @@ impl Table {
 }
 
 /// Returns the cells for a figure: its name, the values of both servers, and their ratio.
-fn cells(outcome: &Outcome, name: &str) -> [String; 4] {
+pub(crate) fn cells(outcome: &Outcome, name: &str) -> [String; 4] {
     let show = |figures: &Figures| figures.find(name).map(ToString::to_string).unwrap_or_default();
-    let both = outcome.server.get(name).zip(outcome.peer.get(name).filter(|theirs| *theirs > 0.0));
-    let ratio = both.map(|(ours, theirs)| format!("{:.3}", ours / theirs)).unwrap_or_default();
+    let ratio =
+        outcome.server.compared_with(&outcome.peer, name).map(|ratio| format!("{ratio:.3}")).unwrap_or_default();
     [name.to_owned(), show(&outcome.server), show(&outcome.peer), ratio]
 }
 
@@ -50,25 +49,6 @@ pub(crate) fn figures(outcome: &Outcome) -> Table {
     let mut table = Table::new(&["figure", "server", "peer", "ratio"]);
     table.0.extend(outcome.server.0.iter().map(|figure| cells(outcome, &figure.name).to_vec()));
     table
-}
-
-/// Lists the goals of some rows, and whether they are reached.
-pub(crate) fn goals(outcomes: &[Outcome], size: Size) -> Result<Table> {
-    let mut table = Table::new(&["row", "figure", "server", "peer", "ratio", "goal", ""]);
-    for outcome in outcomes {
-        let row = Row::named(&outcome.row)?;
-        for goal in row.goals {
-            let verdict = match goal.is_reached(&outcome.server, &outcome.peer) {
-                Some(true) => "reached",
-                Some(false) if size == Size::Full => "missed",
-                Some(false) => "not at this size",
-                None => "not measured",
-            };
-            let goal_cells = [goal.1.describe(row.peer_name()), verdict.to_owned()];
-            table.0.push([&[outcome.row.clone()][..], &cells(outcome, goal.0), &goal_cells].concat());
-        }
-    }
-    Ok(table)
 }
 
 /// Returns the text of a page in which `part` has replaced the generated part.

@@ -25,6 +25,8 @@ use crate::load::users::Administrator;
 
 /// A quota that no row reaches.
 pub(crate) const QUOTA: &str = "--quota-backend-bytes=8589934592";
+/// A quota that no large store reaches.
+pub(crate) const LARGE_QUOTA: &str = "--quota-backend-bytes=1099511627776";
 /// Environment variable that limits the number of log entries before both servers flush them into the store.
 const SNAPSHOT_COUNT: &str = "ETCD_SNAPSHOT_COUNT";
 
@@ -42,6 +44,10 @@ pub(crate) enum Setup {
     Apart(Duration),
     /// A single member on PostgreSQL, to which a row can add others.
     Postgres,
+    /// A single member with [`LARGE_QUOTA`].
+    Large,
+    /// Three such members.
+    LargeCluster,
 }
 
 /// A server, a cluster or a relay, with their processes.
@@ -81,6 +87,8 @@ impl Target {
             Setup::Single | Setup::Auth => vec![Server::start(binary, &flags)?],
             Setup::Tls => vec![Server::start_with(binary, &flags, |server| server.https = true)?],
             Setup::Cluster => Server::start_cluster(binary, 3, &flags)?,
+            Setup::Large => vec![Server::start(binary, &[LARGE_QUOTA])?],
+            Setup::LargeCluster => Server::start_cluster(binary, 3, &[LARGE_QUOTA])?,
             Setup::Apart(distance) => return Target::apart(binary, distance).await,
             Setup::Postgres => return Target::on_database(binary, false),
         })?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::keys::Keys;
 use crate::log::{Log, Pair};
 
 /// A client's request.
@@ -26,6 +27,8 @@ pub enum ClientRequest {
         key: String,
         unless_changed_after: i64,
         writes: Vec<(String, Option<Bytes>)>,
+        /// The lease of all its puts, or 0.
+        lease: i64,
     },
     Read {
         keys: Keys,
@@ -34,21 +37,24 @@ pub enum ClientRequest {
     Revoke(i64),
 }
 
-/// A single key, or all keys with a prefix.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
-pub enum Keys {
-    One(String),
-    Prefix(String),
-}
+impl ClientRequest {
+    /// Returns a transaction whose comparison always holds.
+    pub fn unconditional_txn(writes: Vec<(String, Option<Bytes>)>) -> ClientRequest {
+        ClientRequest::Txn { key: "/none".to_owned(), unless_changed_after: 0, writes, lease: 0 }
+    }
 
-impl Keys {
-    /// Returns whether `key` is selected.
-    pub fn contains(&self, key: &str) -> bool {
-        match self {
-            Keys::One(one) => key == one,
-            Keys::Prefix(prefix) => key.starts_with(prefix),
+    /// Attaches the keys that the request puts to a lease.
+    #[must_use]
+    pub fn with_lease(mut self, id: i64) -> ClientRequest {
+        if let ClientRequest::Put { lease, .. } | ClientRequest::Txn { lease, .. } = &mut self {
+            *lease = id;
         }
+        self
+    }
+
+    /// Returns whether the request only reads.
+    pub fn is_read(&self) -> bool {
+        matches!(self, ClientRequest::Read { .. })
     }
 }
 
@@ -58,7 +64,7 @@ pub type Pairs = BTreeMap<String, Pair>;
 /// A response, without its revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Answer {
+pub enum ClientResponse {
     Done,
     Deleted(i64),
     /// Result of a transaction: whether it changed data, or the pairs it read.
@@ -75,7 +81,7 @@ pub struct Operation {
     /// The highest revision that any client knew when the request was sent.
     pub known: i64,
     /// The revision and response. `None` if the outcome is unknown.
-    pub answer: Option<(i64, Answer)>,
+    pub response: Option<(i64, ClientResponse)>,
 }
 
 /// A lease as its holder knows it.
@@ -114,23 +120,23 @@ const SLACK: Duration = Duration::from_millis(10);
 impl History {
     /// Records a request and returns its index.
     pub fn record_request(&mut self, name: String, request: ClientRequest) -> usize {
-        self.operations.push(Operation { name, request, known: self.known, answer: None });
+        self.operations.push(Operation { name, request, known: self.known, response: None });
         self.operations.len() - 1
     }
 
     /// Records the response to a request.
-    pub fn record_response(&mut self, at: usize, revision: i64, answer: Answer) {
+    pub fn record_response(&mut self, at: usize, revision: i64, response: ClientResponse) {
         let Some(operation) = self.operations.get_mut(at) else { return };
-        operation.answer = Some((revision, answer));
+        operation.response = Some((revision, response));
         if !matches!(operation.request, ClientRequest::Read { serializable: true, .. }) {
             self.record_revision(revision);
         }
     }
 
     /// Records a response of a lineage that runs next to the one in use. It says nothing about later responses.
-    pub fn record_stray_response(&mut self, at: usize, revision: i64, answer: Answer) {
+    pub fn record_stray_response(&mut self, at: usize, revision: i64, response: ClientResponse) {
         if let Some(operation) = self.operations.get_mut(at) {
-            operation.answer = Some((revision, answer));
+            operation.response = Some((revision, response));
         }
     }
 
@@ -150,20 +156,20 @@ impl History {
         let mut expiries = 0;
         let mut by_revision: BTreeMap<i64, Vec<&Operation>> = BTreeMap::new();
         for operation in &self.operations {
-            if let Some((revision, _)) = operation.answer {
+            if let Some((revision, _)) = operation.response {
                 by_revision.entry(revision).or_default().push(operation);
             }
         }
-        let mut done = BTreeSet::new();
+        let mut causes = Causes::default();
         for (lineage, log) in logs.iter().enumerate() {
             let mut state = StoreAt { log, lineage, pairs: log.pairs_at(log.base), revision: 0 };
+            let mut before = state.pairs.clone();
             for revision in log.base..=log.revision {
                 state.revision = revision;
-                let before = state.pairs.clone();
+                log.at(revision - 1).iter().for_each(|change| change.apply(&mut before));
                 log.at(revision).iter().for_each(|change| change.apply(&mut state.pairs));
-                let answered = by_revision.remove(&revision).unwrap_or_default();
                 let mut claims = 0;
-                for operation in &answered {
+                for operation in by_revision.remove(&revision).unwrap_or_default() {
                     match state.check_response(&before, operation) {
                         Ok(claimed) => claims += usize::from(claimed),
                         Err(error) => wrong.push(format!("{operation:.400?} at {revision}: {error}")),
@@ -172,14 +178,14 @@ impl History {
                 if claims > 1 {
                     wrong.push(format!("{claims} writes were acknowledged with revision {revision}"));
                 }
-                match self.check_cause(&state, &before, claims == 1, &mut done) {
+                match self.check_cause(&state, &before, claims == 1, &mut causes) {
                     Ok(has_expired) => expiries += u64::from(has_expired),
                     Err(error) => wrong.push(format!("revision {revision}: {error}: {:.400?}", log.at(revision))),
                 }
             }
         }
         for (revision, operations) in by_revision {
-            wrong.push(format!("{:.400?} was answered at revision {revision}, which no log has", operations.first()));
+            wrong.push(format!("{:.400?} has a response at revision {revision}, which no log has", operations.first()));
         }
         Checked { wrong, expiries }
     }
@@ -191,14 +197,14 @@ impl History {
         state: &StoreAt<'_>,
         before: &Pairs,
         is_claimed: bool,
-        done: &mut BTreeSet<usize>,
+        causes: &mut Causes,
     ) -> Result<bool, String> {
         let changes = state.log.at(state.revision);
         let values: BTreeSet<_> = changes.iter().filter_map(|c| c.after.as_ref()).map(|p| writer(&p.value)).collect();
         for at in values {
             let at = at.ok_or("no request has written this value")?;
             let operation = self.operations.get(at).ok_or("no request has written this value")?;
-            if !done.insert(at) || operation.answer.as_ref().is_some_and(|(at, _)| *at != state.revision) {
+            if !causes.puts.insert(at) || operation.response.as_ref().is_some_and(|(at, _)| *at != state.revision) {
                 return Err(format!("{} took effect twice", operation.name));
             }
             if operation.known >= state.revision {
@@ -210,20 +216,22 @@ impl History {
         if is_claimed || !only_deletes || changes.is_empty() {
             return Ok(false);
         }
-        let is_possible = |operation: &&Operation| {
-            let at = operation.answer.as_ref().map(|(revision, _)| *revision);
+        let is_possible = |operation: &Operation| {
+            let at = operation.response.as_ref().map(|(revision, _)| *revision);
             operation.known < state.revision
                 && at.is_none_or(|at| at == state.revision && matches!(operation.request, ClientRequest::Revoke(_)))
+                && state.check_effect(before, &operation.request).is_ok()
         };
-        if self
-            .operations
-            .iter()
-            .filter(is_possible)
-            .any(|operation| state.check_effect(before, &operation.request).is_ok())
-        {
-            return Ok(false);
+        let possible = self.operations.iter().enumerate().filter(|(_, operation)| is_possible(operation));
+        let candidates: Vec<_> = possible.map(|(at, _)| at).collect();
+        let expiry = self.check_expiry(state, before);
+        if candidates.is_empty() {
+            return expiry.map(|()| true);
         }
-        self.check_expiry(state, before).map(|()| true)
+        if expiry.is_err() && !causes.assign_delete(candidates, &mut BTreeSet::new()) {
+            return Err("a delete took effect twice".to_owned());
+        }
+        Ok(false)
     }
 
     /// Checks that a revision was caused by an expired lease.
@@ -240,6 +248,29 @@ impl History {
             return Err(format!("lease {lease} expired too early, at {} ms: {life:?}", at.as_millis()));
         }
         Ok(())
+    }
+}
+
+/// The operations that have caused a revision so far, by index.
+#[derive(Default)]
+struct Causes {
+    /// These are identified by their values.
+    puts: BTreeSet<usize>,
+    /// Each is assigned to a revision that only deletes, and maps to all operations that could have caused it.
+    deletes: BTreeMap<usize, Vec<usize>>,
+}
+
+impl Causes {
+    /// Assigns one of the `candidates` to a revision, and reassigns earlier revisions if necessary (an augmenting path
+    /// in a bipartite matching). Returns false if there are more revisions than operations.
+    fn assign_delete(&mut self, candidates: Vec<usize>, tried: &mut BTreeSet<usize>) -> bool {
+        for &at in &candidates {
+            if tried.insert(at) && self.deletes.get(&at).cloned().is_none_or(|other| self.assign_delete(other, tried)) {
+                self.deletes.insert(at, candidates);
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -260,28 +291,28 @@ struct StoreAt<'a> {
 impl StoreAt<'_> {
     /// Checks that a response is correct at this revision. Returns whether the operation caused the revision.
     fn check_response(&self, before: &Pairs, operation: &Operation) -> Result<bool, String> {
-        let Some((revision, answer)) = &operation.answer else { return Ok(false) };
+        let Some((revision, response)) = &operation.response else { return Ok(false) };
         let is_serializable = matches!(operation.request, ClientRequest::Read { serializable: true, .. });
         if *revision < operation.known && !is_serializable {
             return Err(format!("revision {} was known before the request", operation.known));
         }
-        let writes = match (&operation.request, answer) {
-            (ClientRequest::Put { .. }, Answer::Done) => true,
-            (ClientRequest::Delete(_), Answer::Deleted(deleted)) => *deleted > 0,
-            (ClientRequest::Txn { .. }, Answer::Txn(Ok(did))) => *did,
-            (ClientRequest::Txn { key, unless_changed_after, .. }, Answer::Txn(Err(read))) => {
+        let writes = match (&operation.request, response) {
+            (ClientRequest::Put { .. }, ClientResponse::Done) => true,
+            (ClientRequest::Delete(_), ClientResponse::Deleted(deleted)) => *deleted > 0,
+            (ClientRequest::Txn { .. }, ClientResponse::Txn(Ok(did))) => *did,
+            (ClientRequest::Txn { key, unless_changed_after, .. }, ClientResponse::Txn(Err(read))) => {
                 if modified(&self.pairs, key) == *unless_changed_after {
                     return Err("the transaction should have had an effect".to_owned());
                 }
                 self.check_read(&Keys::One(key.clone()), read)?;
                 false
             }
-            (ClientRequest::Read { keys, .. }, Answer::Read(read)) => {
+            (ClientRequest::Read { keys, .. }, ClientResponse::Read(read)) => {
                 self.check_read(keys, read)?;
                 false
             }
             // The response doesn't show whether the lease had keys.
-            (ClientRequest::Revoke(_), Answer::Done) => return Ok(false),
+            (ClientRequest::Revoke(_), ClientResponse::Done) => return Ok(false),
             _ => return Err("the response doesn't match the request".to_owned()),
         };
         if !writes {
@@ -290,7 +321,8 @@ impl StoreAt<'_> {
                     Err("the request should have deleted keys".to_owned())
                 }
                 ClientRequest::Txn { key, unless_changed_after, .. }
-                    if matches!(answer, Answer::Txn(Ok(_))) && modified(&self.pairs, key) != *unless_changed_after =>
+                    if matches!(response, ClientResponse::Txn(Ok(_)))
+                        && modified(&self.pairs, key) != *unless_changed_after =>
                 {
                     Err("the transaction should have had no effect".to_owned())
                 }
@@ -300,7 +332,7 @@ impl StoreAt<'_> {
         if *revision == operation.known {
             return Err("the revision of the write was known before the request".to_owned());
         }
-        if let Answer::Deleted(deleted) = answer
+        if let ClientResponse::Deleted(deleted) = response
             && usize::try_from(*deleted) != Ok(self.log.at(*revision).len())
         {
             return Err("the number of deleted keys is wrong".to_owned());
@@ -324,12 +356,12 @@ impl StoreAt<'_> {
             ClientRequest::Delete(keys) => {
                 before.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None)).collect()
             }
-            ClientRequest::Txn { key, unless_changed_after, writes } => {
+            ClientRequest::Txn { key, unless_changed_after, writes, lease } => {
                 if modified(before, key) != *unless_changed_after {
                     return Err("the transaction should have had no effect".to_owned());
                 }
                 let kept = writes.iter().filter(|(key, value)| value.is_some() || before.contains_key(key));
-                kept.map(|(key, value)| (key.clone(), value.clone().map(|value| (value, 0)))).collect()
+                kept.map(|(key, value)| (key.clone(), value.clone().map(|value| (value, *lease)))).collect()
             }
             ClientRequest::Revoke(lease) => {
                 let attached = before.iter().filter(|(_, pair)| pair.lease == *lease);

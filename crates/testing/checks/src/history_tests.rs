@@ -23,27 +23,27 @@ fn a(value: &'static str, modified: i64, version: u64) -> Pairs {
     [("a".to_owned(), pair)].into()
 }
 
-/// Sends each operation after the previous ones were answered.
-fn history(operations: &[(ClientRequest, Option<(i64, Answer)>)]) -> History {
+/// Sends each operation after the response to the previous one.
+fn history(operations: &[(ClientRequest, Option<(i64, ClientResponse)>)]) -> History {
     let mut history = History::default();
-    for (request, answer) in operations {
+    for (request, response) in operations {
         let at = history.record_request(format!("o{}", history.operations.len()), request.clone());
-        if let Some((revision, answer)) = answer {
-            history.record_response(at, *revision, answer.clone());
+        if let Some((revision, response)) = response {
+            history.record_response(at, *revision, response.clone());
         }
     }
     history
 }
 
-fn writes() -> Vec<(ClientRequest, Option<(i64, Answer)>)> {
+fn writes() -> Vec<(ClientRequest, Option<(i64, ClientResponse)>)> {
     vec![
-        (put_request("0."), Some((2, Answer::Done))),
-        (put_request("1."), Some((3, Answer::Done))),
-        (ClientRequest::Delete(Keys::One("a".to_owned())), Some((4, Answer::Deleted(1)))),
+        (put_request("0."), Some((2, ClientResponse::Done))),
+        (put_request("1."), Some((3, ClientResponse::Done))),
+        (ClientRequest::Delete(Keys::One("a".to_owned())), Some((4, ClientResponse::Deleted(1)))),
     ]
 }
 
-fn with(more: Vec<(ClientRequest, Option<(i64, Answer)>)>) -> History {
+fn with(more: Vec<(ClientRequest, Option<(i64, ClientResponse)>)>) -> History {
     history(&[writes(), more].concat())
 }
 
@@ -54,13 +54,14 @@ fn linearizable_histories_pass() {
         key: "a".to_owned(),
         unless_changed_after,
         writes: vec![("a".to_owned(), None)],
+        lease: 0,
     };
     let more = vec![
-        (read(false), Some((4, Answer::Read(Pairs::new())))),
-        (read(true), Some((3, Answer::Read(a("1.", 3, 2))))),
-        (ClientRequest::Delete(Keys::One("a".to_owned())), Some((4, Answer::Deleted(0)))),
-        (txn(3), Some((4, Answer::Txn(Err(Pairs::new()))))),
-        (txn(0), Some((4, Answer::Txn(Ok(false))))),
+        (read(false), Some((4, ClientResponse::Read(Pairs::new())))),
+        (read(true), Some((3, ClientResponse::Read(a("1.", 3, 2))))),
+        (ClientRequest::Delete(Keys::One("a".to_owned())), Some((4, ClientResponse::Deleted(0)))),
+        (txn(3), Some((4, ClientResponse::Txn(Err(Pairs::new()))))),
+        (txn(0), Some((4, ClientResponse::Txn(Ok(false))))),
         (put_request("8."), None),
     ];
     assert_eq!(with(more).check(&log()).wrong, [""; 0]);
@@ -73,21 +74,65 @@ fn linearizable_histories_pass() {
 
 #[test]
 fn lost_writes_are_detected() {
-    assert!(!with(vec![(put_request("3."), Some((5, Answer::Done)))]).check(&log()).wrong.is_empty(), "beyond the log");
+    assert!(
+        !with(vec![(put_request("3."), Some((5, ClientResponse::Done)))]).check(&log()).wrong.is_empty(),
+        "beyond the log"
+    );
     let mut wrong = writes();
-    wrong[1] = (put_request("1.other"), Some((3, Answer::Done)));
+    wrong[1] = (put_request("1.other"), Some((3, ClientResponse::Done)));
     assert!(!history(&wrong).check(&log()).wrong.is_empty(), "another value");
-    wrong[1] = (put_request("1."), Some((2, Answer::Done)));
+    wrong[1] = (put_request("1."), Some((2, ClientResponse::Done)));
     assert!(!history(&wrong).check(&log()).wrong.is_empty(), "another revision");
+}
+
+/// Checks requests without a response, against a log in which `a` and `b` were put with lease 7 before `revisions`.
+fn check_unacknowledged(requests: &[ClientRequest], revisions: &[&[Published]]) -> Checked {
+    let pair = Pair { value: "v".into(), created: 1, modified: 1, version: 1, lease: 7 };
+    let mut log = Log::with_pairs(1, ["a", "b"].map(|key| (key.to_owned(), pair.clone())).into());
+    for changes in revisions {
+        log.publish(changes[0].revision, changes, Duration::ZERO).unwrap();
+    }
+    let operations: Vec<_> = requests.iter().map(|request| (request.clone(), None)).collect();
+    history(&operations).check(&log)
+}
+
+#[test]
+fn partial_writes_are_detected() {
+    let txn = [ClientRequest::unconditional_txn(["c", "d"].map(|key| (key.to_owned(), Some("0.".into()))).into())];
+    let both = [put(2, "c", "0.", 2, 1), put(2, "d", "0.", 2, 1)];
+    assert_eq!(check_unacknowledged(&txn, &[]).wrong, [""; 0]);
+    assert_eq!(check_unacknowledged(&txn, &[&both]).wrong, [""; 0]);
+    assert!(!check_unacknowledged(&txn, &[&both[..1]]).wrong.is_empty(), "half");
+    assert!(!check_unacknowledged(&[], &[&both[..1]]).wrong.is_empty(), "no client has sent it");
+}
+
+#[test]
+fn unexpected_deletes_are_detected() {
+    let (a, b) = (delete(2, "a"), delete(2, "b"));
+    let expired = check_unacknowledged(&[], &[&[a.clone(), b]]);
+    assert_eq!((expired.wrong.len(), expired.expiries), (0, 1));
+    let first = [a];
+    assert!(!check_unacknowledged(&[], &[&first]).wrong.is_empty(), "its lease has another key");
+    let put_c = ClientRequest::Put { key: "c".to_owned(), value: "0.".into(), lease: 0 };
+    let all = ["a", "b", "c"].map(|key| delete(3, key));
+    assert!(!check_unacknowledged(&[put_c], &[&[put(2, "c", "0.", 2, 1)], &all]).wrong.is_empty(), "one has no lease");
+
+    let delete_a = ClientRequest::Delete(Keys::One("a".to_owned()));
+    let twice: [&[_]; 3] = [&first, &[put(3, "a", "0.", 3, 1)], &[delete(4, "a")]];
+    let mut requests = vec![put_request("0."), delete_a.clone()];
+    assert_eq!(check_unacknowledged(&requests, &twice[..2]).wrong, [""; 0]);
+    assert!(!check_unacknowledged(&requests, &twice).wrong.is_empty(), "sent once");
+    requests.push(delete_a);
+    assert_eq!(check_unacknowledged(&requests, &twice).wrong, [""; 0]);
 }
 
 #[test]
 fn stale_reads_are_detected() {
-    let stale = vec![(read(false), Some((3, Answer::Read(a("1.", 3, 2)))))];
+    let stale = vec![(read(false), Some((3, ClientResponse::Read(a("1.", 3, 2)))))];
     assert!(!with(stale).check(&log()).wrong.is_empty());
-    let torn = vec![(read(true), Some((3, Answer::Read(a("0.", 2, 1)))))];
+    let torn = vec![(read(true), Some((3, ClientResponse::Read(a("0.", 2, 1)))))];
     assert!(!with(torn).check(&log()).wrong.is_empty(), "the pairs are from another revision");
-    let lost = vec![(ClientRequest::Delete(Keys::One("a".to_owned())), Some((3, Answer::Deleted(0))))];
+    let lost = vec![(ClientRequest::Delete(Keys::One("a".to_owned())), Some((3, ClientResponse::Deleted(0))))];
     assert!(!with(lost).check(&log()).wrong.is_empty(), "the key existed");
 }
 
@@ -103,7 +148,7 @@ fn repeated_early_or_unrequested_writes_are_detected() {
     nobody[2] = (read(true), None);
     assert!(!history(&nobody).check(&log()).wrong.is_empty(), "no client has deleted the key");
     let mut both = writes();
-    both.insert(1, (put_request("0."), Some((2, Answer::Done))));
+    both.insert(1, (put_request("0."), Some((2, ClientResponse::Done))));
     assert!(!history(&both).check(&log()).wrong.is_empty(), "two writes with the same revision");
 }
 
@@ -115,7 +160,7 @@ fn early_lease_expiry_is_detected() {
     log.publish(2, &[first], Duration::from_secs(1)).unwrap();
     log.publish(3, &[delete(3, "a")], Duration::from_secs(9)).unwrap();
     let request = ClientRequest::Put { key: "a".to_owned(), value: "0.".into(), lease: 7 };
-    let mut history = history(&[(request, Some((2, Answer::Done)))]);
+    let mut history = history(&[(request, Some((2, ClientResponse::Done)))]);
     let life =
         |renewed_at| LeaseLife { ttl: Duration::from_secs(3), renewed_at: Duration::from_secs(renewed_at), lineage: 0 };
     history.leases.insert(7, life(6));

@@ -40,7 +40,7 @@ pub struct Seen {
     pub noted: i64,
     /// Cancellation, if any.
     pub cancel: Option<WatchResponse>,
-    /// True if the client's request to cancel it was answered.
+    /// True if the client's request to cancel it was confirmed.
     is_confirmed: bool,
     /// Number of events in complete responses. The others arrived in fragments, of which the last one is missing.
     complete: usize,
@@ -75,13 +75,9 @@ impl Seen {
     }
 
     /// Returns the next revision that the watcher needs, as clients compute it.
-    fn next(&self) -> i64 {
-        self.start().max(self.last() + 1).max(self.noted + 1)
-    }
-
-    /// Returns whether a change matches the range and the filters of this watcher.
-    fn selects(&self, key: &[u8], is_put: bool) -> bool {
-        self.contains(key) && !self.request.filters.contains(&i32::from(!is_put))
+    pub fn next(&self) -> i64 {
+        let last_complete = self.events.iter().take(self.complete).next_back().map_or(0, revision_of);
+        self.start().max(last_complete + 1).max(self.noted + 1)
     }
 
     /// Returns whether a compaction has cancelled this watcher, although its range had no change that it was yet to pass.
@@ -90,20 +86,11 @@ impl Seen {
         let compacted = self.next()..cancel.compact_revision;
         let mut missed = log.changes.iter().filter(|change| compacted.contains(&change.revision));
         // A start at the first revision is always cancelled.
-        self.next() > 1 && !missed.any(|change| self.contains(change.key.as_bytes()))
-    }
-
-    fn contains(&self, key: &[u8]) -> bool {
-        let least: &[u8] = if self.request.key.is_empty() { &[0] } else { &self.request.key };
-        match &self.request.range_end[..] {
-            [] => key == least,
-            [0] => key >= least,
-            end => key >= least && key < end,
-        }
+        self.next() > 1 && !missed.any(|change| contains(&self.request, change.key.as_bytes()))
     }
 
     fn selects_event(&self, event: &Event) -> bool {
-        event.kv.as_ref().is_some_and(|kv| self.selects(&kv.key, is_put(event)))
+        event.kv.as_ref().is_some_and(|kv| selects(&self.request, &kv.key, is_put(event)))
     }
 
     /// Checks that a progress notification is neither below a delivered event nor below `least`.
@@ -144,7 +131,8 @@ impl Seen {
         // A key that is created and deleted in one revision has no previous pair.
         let may_be_new = || {
             let mut same_revision = self.events.iter().rev().take_while(|seen| revision_of(seen) == kv.mod_revision);
-            !self.selects(&kv.key, true) || same_revision.any(|seen| seen.kv.as_ref().is_some_and(|p| p.key == kv.key))
+            !selects(&self.request, &kv.key, true)
+                || same_revision.any(|seen| seen.kv.as_ref().is_some_and(|p| p.key == kv.key))
         };
         let is_right = match self.request.prev_kv && !is_creation {
             true => event.prev_kv.is_some() || !is_put(event) && may_be_new(),
@@ -157,7 +145,7 @@ impl Seen {
     /// Compares the events with the log, and checks a cancellation by compaction.
     fn check(&self, log: &Log, is_settled: bool) -> Result<(), String> {
         let due = log.changes.iter().filter(|change| {
-            change.revision >= self.start() && self.selects(change.key.as_bytes(), change.after.is_some())
+            change.revision >= self.start() && selects(&self.request, change.key.as_bytes(), change.after.is_some())
         });
         let mut checker = WatchChecker::new(due, self.request.prev_kv);
         let complete = self.events.get(..self.complete).ok_or("more complete events than events")?;
@@ -191,7 +179,7 @@ pub struct Ledger {
     pub fragments: usize,
     /// Number of refused requests to create a watcher.
     pub refused: usize,
-    /// Requests that were not answered yet, each with the watcher that it resumes. Responses arrive in the same order.
+    /// Requests without a response, each with the watcher that it resumes. Responses arrive in the same order.
     creates: VecDeque<(WatchCreateRequest, Option<Seen>)>,
     /// Cancelled watchers whose id was used again, or that were on an earlier stream.
     ended: Vec<Seen>,
@@ -221,10 +209,15 @@ impl Ledger {
         self.ended.iter().chain(self.watchers.values()).chain(resuming)
     }
 
+    /// Counts the events of all watchers.
+    pub fn events(&self) -> usize {
+        self.all().map(|seen| seen.events.len()).sum()
+    }
+
     /// Records that the stream has broken. Returns the requests to send on the next one, which are already recorded.
     pub fn resume(&mut self) -> Vec<WatchCreateRequest> {
         self.fragment_of = None;
-        let unanswered = mem::take(&mut self.creates);
+        let pending = mem::take(&mut self.creates);
         for mut seen in mem::take(&mut self.watchers).into_values() {
             if seen.cancel.is_some() {
                 self.ended.push(seen);
@@ -234,7 +227,7 @@ impl Ledger {
             let request = WatchCreateRequest { start_revision: seen.next(), ..seen.request.clone() };
             self.creates.push_back((request, Some(seen)));
         }
-        self.creates.extend(unanswered);
+        self.creates.extend(pending);
         self.creates.iter_mut().for_each(|(request, _)| request.watch_id = 0);
         self.creates.iter().map(|(request, _)| request.clone()).collect()
     }
@@ -259,7 +252,7 @@ impl Ledger {
             // The response to a request may report the revision just before the start.
             return live.try_for_each(|seen| seen.note(header, seen.next() - 1));
         }
-        // The client's request is answered even if the server has cancelled the watcher before.
+        // The client's request gets a response even if the server has cancelled the watcher before.
         let confirms = response.canceled && response.compact_revision == 0 && response.cancel_reason.is_empty();
         let seen = self.watchers.get_mut(&id).filter(|seen| seen.cancel.is_none() || (confirms && !seen.is_confirmed));
         let seen = seen.ok_or_else(|| format!("{response:?} for an unknown or cancelled watcher"))?;
@@ -307,6 +300,20 @@ impl Ledger {
     }
 }
 
+/// Returns whether a change matches the range and the filters of a watcher.
+pub fn selects(request: &WatchCreateRequest, key: &[u8], is_put: bool) -> bool {
+    contains(request, key) && !request.filters.contains(&i32::from(!is_put))
+}
+
+fn contains(request: &WatchCreateRequest, key: &[u8]) -> bool {
+    let least: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
+    match &request.range_end[..] {
+        [] => key == least,
+        [0] => key >= least,
+        end => key >= least && key < end,
+    }
+}
+
 /// Returns the revision of an event, or 0 if it has no pair.
 pub fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
@@ -318,83 +325,5 @@ pub fn is_put(event: &Event) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use stentor_proto::etcdserverpb::ResponseHeader;
-
-    use super::*;
-
-    /// `a` is created at 2, `b` and `c` at 3.
-    fn events() -> Vec<Event> {
-        let put = |(key, at): (&'static str, i64)| {
-            let kv =
-                KeyValue { key: key.into(), create_revision: at, mod_revision: at, version: 1, ..Default::default() };
-            Event { kv: Some(kv), ..Event::default() }
-        };
-        [("a", 2), ("b", 3), ("c", 3)].map(put).to_vec()
-    }
-
-    fn response(revision: i64, events: &[Event]) -> WatchResponse {
-        let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-        WatchResponse { header, events: events.to_vec(), ..WatchResponse::default() }
-    }
-
-    fn created() -> WatchResponse {
-        WatchResponse { created: true, ..response(1, &[]) }
-    }
-
-    /// Returns the ledger of a watcher of all keys that has received these responses.
-    fn received(responses: &[WatchResponse]) -> Result<Ledger, String> {
-        let mut ledger = Ledger::default();
-        ledger.requested(WatchCreateRequest {
-            range_end: "\0".into(),
-            progress_notify: true,
-            fragment: true,
-            ..Default::default()
-        });
-        [created()].iter().chain(responses).try_for_each(|response| ledger.took(response))?;
-        Ok(ledger)
-    }
-
-    fn log() -> Log {
-        let mut log = Log::new();
-        log.publish_events(&events()).unwrap();
-        log.compactions.insert(3);
-        log
-    }
-
-    #[test]
-    fn violations_are_detected() {
-        let e = events();
-        let check = |responses: &[WatchResponse]| received(responses)?.check(&log(), true);
-        let fragment = WatchResponse { fragment: true, ..response(3, &e[..2]) };
-        let compacted = |at| WatchResponse { canceled: true, compact_revision: at, ..response(3, &[]) };
-        check(&[fragment.clone(), response(3, &e[2..]), response(3, &[])]).unwrap();
-        check(&[compacted(3)]).unwrap();
-        for (what, responses) in [
-            ("missing", vec![response(3, &e[1..])]),
-            ("never delivered", vec![response(3, &e[..1])]),
-            ("repeated", vec![response(3, &e), response(3, &e[2..])]),
-            ("a split revision", vec![response(3, &e[..2]), response(3, &e[2..])]),
-            ("ahead of its header", vec![response(2, &e)]),
-            ("progress ahead of the events", vec![response(2, &[]), response(3, &e)]),
-            ("progress between fragments", vec![fragment.clone(), response(3, &[]), response(3, &e[2..])]),
-            ("no last fragment", vec![fragment]),
-            ("events after a cancellation", vec![compacted(3), response(3, &e)]),
-            ("a needless cancellation", vec![response(2, &e[..1]), compacted(3)]),
-            ("an invented compaction", vec![compacted(4)]),
-        ] {
-            assert!(check(&responses).is_err(), "{what}");
-        }
-    }
-
-    #[test]
-    fn watchers_resume_after_their_last_complete_response() {
-        let e = events();
-        let fragment = WatchResponse { fragment: true, ..response(3, &e[1..2]) };
-        let mut ledger = received(&[response(2, &e[..1]), fragment]).unwrap();
-        assert_eq!(ledger.resume()[0].start_revision, 3);
-        ledger.took(&created()).unwrap();
-        ledger.took(&response(3, &e[1..])).unwrap();
-        ledger.check(&log(), true).unwrap();
-    }
-}
+#[path = "ledger_tests.rs"]
+mod tests;

@@ -97,7 +97,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::history::{Answer, ClientRequest, History};
+    use crate::history::{ClientRequest, ClientResponse, History};
     use crate::log::tests::{log, put};
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         let mut history = History::default();
         let at = history
             .record_request("w".to_owned(), ClientRequest::Put { key: "a".to_owned(), value: "0.".into(), lease: 0 });
-        history.record_response(at, 2, Answer::Done);
+        history.record_response(at, 2, ClientResponse::Done);
         let mut lineages = Lineages::default();
         lineages.of_mut(2).publish(2, &[put(2, "a", "0.", 2, 1)], Duration::ZERO).unwrap();
         lineages.begin(Origin::At(1), 100, Pairs::new()).unwrap();

@@ -130,6 +130,17 @@ impl Log {
         Log { initial: pairs.clone(), pairs, ..Log::after(base) }
     }
 
+    /// Returns the part of the log after a revision.
+    pub fn since(&self, base: i64) -> Log {
+        let mut log = Log::with_pairs(base, self.pairs_at(base));
+        for revision in base + 1..=self.revision {
+            log.begins.push(log.changes.len());
+            log.changes.extend_from_slice(self.at(revision));
+            log.published_at.extend(self.first_seen(revision));
+        }
+        Log { revision: self.revision, pairs: self.pairs.clone(), ..log }
+    }
+
     /// The last compacted revision, or 0.
     pub fn compacted(&self) -> i64 {
         self.compactions.last().copied().unwrap_or_default()
@@ -164,6 +175,18 @@ impl Log {
             .take_while(|change| change.revision <= revision)
             .for_each(|change| change.apply(&mut pairs));
         pairs
+    }
+
+    /// Checks the pairs that a server has at a revision.
+    ///
+    /// # Errors
+    /// Description of the first key that differs.
+    pub fn check_pairs(&self, revision: i64, found: &BTreeMap<String, Pair>) -> Result<(), String> {
+        let expected = self.pairs_at(revision);
+        let Some(key) = found.keys().chain(expected.keys()).find(|key| found.get(*key) != expected.get(*key)) else {
+            return Ok(());
+        };
+        Err(format!("{key} is {:?} at {revision}, but the history says {:?}", found.get(key), expected.get(key)))
     }
 
     /// Time at which a revision was first published.
@@ -207,20 +230,29 @@ impl Log {
         changes.iter().try_for_each(|change| self.append(change))
     }
 
-    /// Publishes the events of complete revisions, as a watcher of all keys has received them.
+    /// Publishes the events of complete revisions that a watcher of all keys has received. The first must be `next`,
+    /// and there must be no gaps. Returns the revision that the watcher needs then.
     ///
     /// # Errors
-    /// Returns the errors of [`Published::of_event`] and [`Log::publish`].
-    pub fn publish_events(&mut self, events: &[Event]) -> Result<(), String> {
+    /// A revision is missing or repeated. Also returns the errors of [`Published::of_event`] and [`Log::publish`].
+    pub fn publish_from(&mut self, mut next: i64, events: &[Event], at: Duration) -> Result<i64, String> {
         let changes = events.iter().map(Published::of_event).collect::<Result<Vec<_>, _>>()?;
         for changes in changes.chunk_by(|a, b| a.revision == b.revision) {
-            let Some(Published { revision, .. }) = changes.first() else { continue };
-            if *revision <= self.revision {
-                return Err(format!("revision {revision} arrived after {}", self.revision));
+            if let Some(change) = changes.first().filter(|change| change.revision != next) {
+                return Err(format!("received {} at {} instead of revision {next}", change.key, change.revision));
             }
-            self.publish(*revision, changes, Duration::ZERO)?;
+            self.publish(next, changes, at)?;
+            next += 1;
         }
-        Ok(())
+        Ok(next)
+    }
+
+    /// Like [`Log::publish_from`], for events that continue the log.
+    ///
+    /// # Errors
+    /// Returns the errors of that method.
+    pub fn publish_events(&mut self, events: &[Event]) -> Result<(), String> {
+        self.publish_from(self.revision + 1, events, Duration::ZERO).map(drop)
     }
 
     fn append(&mut self, change: &Published) -> Result<(), String> {
@@ -290,6 +322,38 @@ pub(crate) mod tests {
         assert_eq!(log.publish(5, &[put(5, "a", "4.", 5, 1)], Duration::ZERO), Ok(()));
     }
 
+    /// Publishes the events of a second member, whose watcher expects revision `next`. The first member has already
+    /// published revisions 2 to 4.
+    fn publish_second(next: i64, events: &[(i64, &'static str)]) -> Result<i64, String> {
+        let creation = |&(at, key): &(i64, &'static str)| {
+            let kv =
+                KeyValue { key: key.into(), create_revision: at, mod_revision: at, version: 1, ..Default::default() };
+            Event { kv: Some(kv), ..Event::default() }
+        };
+        let mut log = Log::new();
+        log.publish_events(&[(2, "a"), (3, "b"), (3, "c"), (4, "d")].each_ref().map(creation)).unwrap();
+        log.publish_from(next, &events.iter().map(creation).collect::<Vec<_>>(), Duration::ZERO)
+    }
+
+    #[test]
+    fn members_must_publish_the_same_events_in_order() {
+        assert_eq!(publish_second(2, &[(2, "a"), (3, "b"), (3, "c")]), Ok(4));
+        assert_eq!(publish_second(4, &[(4, "d"), (5, "e")]), Ok(6));
+        for (what, next, events) in [
+            ("missing", 2, &[(3, "b"), (3, "c")][..]),
+            ("missing in between", 2, &[(2, "a"), (4, "d")]),
+            ("missing of a revision", 3, &[(3, "b"), (4, "d")]),
+            ("repeated", 3, &[(2, "a"), (3, "b"), (3, "c")]),
+            ("repeated in a response", 2, &[(2, "a"), (2, "a")]),
+            ("the rest of a revision", 4, &[(3, "c"), (4, "d")]),
+            ("reordered", 3, &[(4, "d"), (3, "b"), (3, "c")]),
+            ("reordered within a revision", 3, &[(3, "c"), (3, "b")]),
+            ("another", 4, &[(4, "x")]),
+        ] {
+            assert!(publish_second(next, events).is_err(), "{what}");
+        }
+    }
+
     #[test]
     fn a_log_can_begin_at_a_later_revision() {
         let mut log = Log::after(40);
@@ -297,6 +361,24 @@ pub(crate) mod tests {
         assert_eq!(log.publish(41, &[put(41, "a", "1.", 41, 1)], Duration::from_secs(3)), Ok(()));
         assert_eq!((log.at(40).len(), log.at(41).len(), log.at(42).len()), (0, 1, 0));
         assert_eq!(log.first_seen(41), Some(Duration::from_secs(3)));
+    }
+
+    #[test]
+    fn a_part_of_a_log_has_its_later_changes() {
+        let part = log().since(2);
+        assert_eq!((part.base, part.revision, part.at(2).len()), (2, 4, 0));
+        assert_eq!((part.at(3), part.pairs_at(3)), (log().at(3), log().pairs_at(3)));
+    }
+
+    #[test]
+    fn servers_with_different_pairs_are_detected() {
+        let log = log();
+        assert_eq!(log.check_pairs(2, &log.pairs_at(2)), Ok(()));
+        assert!(log.check_pairs(2, &BTreeMap::new()).is_err(), "a lost key");
+        assert!(log.check_pairs(4, &log.pairs_at(2)).is_err(), "an additional key");
+        let mut changed = log.pairs_at(2);
+        changed.values_mut().for_each(|pair| pair.value = "other".into());
+        assert!(log.check_pairs(2, &changed).is_err(), "another value");
     }
 
     #[test]

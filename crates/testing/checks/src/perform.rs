@@ -2,16 +2,18 @@
 
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
+use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, compare,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, compare,
 };
 use stentor_proto::mvccpb::KeyValue;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::history::{Answer, ClientRequest, Keys, Pairs};
+use crate::history::{ClientRequest, ClientResponse, Pairs};
 use crate::log::Pair;
 
 /// Performs an operation with a single call. Returns its revision and response.
@@ -19,34 +21,56 @@ use crate::log::Pair;
 /// # Errors
 /// The error of the call. The operation may have taken effect, or may do so later. The same applies if the future is
 /// dropped.
-pub async fn perform(mut kv: KvClient<Channel>, request: &ClientRequest) -> Result<(i64, Answer), Status> {
+pub async fn perform(channel: Channel, request: &ClientRequest) -> Result<(i64, ClientResponse), Status> {
+    let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let (header, done) = match request.clone() {
         ClientRequest::Put { key, value, lease } => {
             let put = PutRequest { key: key.into(), value, lease, ..PutRequest::default() };
-            (kv.put(put).await?.into_inner().header, Answer::Done)
+            (kv.put(put).await?.into_inner().header, ClientResponse::Done)
         }
         ClientRequest::Delete(keys) => {
-            let (key, range_end) = range(keys);
+            let (key, range_end) = keys.range();
             let request = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
             let response = kv.delete_range(request).await?.into_inner();
-            (response.header, Answer::Deleted(response.deleted))
+            (response.header, ClientResponse::Deleted(response.deleted))
         }
         ClientRequest::Read { keys, serializable } => {
-            let (key, range_end) = range(keys);
+            let (key, range_end) = keys.range();
             let request = RangeRequest { key, range_end, serializable, ..RangeRequest::default() };
             let response = kv.range(request).await?.into_inner();
-            (response.header, Answer::Read(pairs(&response.kvs)?))
+            (response.header, ClientResponse::Read(pairs(&response.kvs)?))
         }
-        ClientRequest::Txn { key, unless_changed_after, writes } => {
-            let response = kv.txn(txn(key, unless_changed_after, writes)).await?.into_inner();
+        ClientRequest::Txn { key, unless_changed_after, writes, lease } => {
+            let response = kv.txn(txn(key, unless_changed_after, writes, lease)).await?.into_inner();
             (response.header, outcome(response)?)
         }
-        ClientRequest::Revoke(_) => return Err(Status::internal("revoking a lease is not a KV call")),
+        ClientRequest::Revoke(id) => {
+            let response = LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await?.into_inner();
+            (response.header, ClientResponse::Done)
+        }
     };
     Ok((header.unwrap_or_default().revision, done))
 }
 
-fn txn(key: String, modified: i64, writes: Vec<(String, Option<Bytes>)>) -> TxnRequest {
+/// Grants a lease for `ttl` seconds.
+///
+/// # Errors
+/// The error of the call.
+pub async fn grant(channel: Channel, ttl: i64) -> Result<LeaseGrantResponse, Status> {
+    Ok(LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner())
+}
+
+/// Renews a lease once, on a new stream.
+///
+/// # Errors
+/// The error of the call.
+pub async fn renew(channel: Channel, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    let once = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
+    let mut responses = LeaseClient::new(channel).lease_keep_alive(once).await?.into_inner();
+    responses.message().await?.ok_or_else(|| Status::unavailable("no response"))
+}
+
+fn txn(key: String, modified: i64, writes: Vec<(String, Option<Bytes>)>, lease: i64) -> TxnRequest {
     let compare = Compare {
         key: key.clone().into(),
         target: compare::CompareTarget::Mod.into(),
@@ -55,7 +79,7 @@ fn txn(key: String, modified: i64, writes: Vec<(String, Option<Bytes>)>) -> TxnR
         ..Compare::default()
     };
     let write = |(key, value): (String, Option<Bytes>)| match value {
-        Some(value) => Request::RequestPut(PutRequest { key: key.into(), value, ..PutRequest::default() }),
+        Some(value) => Request::RequestPut(PutRequest { key: key.into(), value, lease, ..PutRequest::default() }),
         None => Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() }),
     };
     let op = |request| RequestOp { request: Some(request) };
@@ -66,31 +90,20 @@ fn txn(key: String, modified: i64, writes: Vec<(String, Option<Bytes>)>) -> TxnR
     }
 }
 
-fn outcome(response: TxnResponse) -> Result<Answer, Status> {
-    let responses = response.responses.into_iter().filter_map(|one| one.response);
+fn outcome(response: TxnResponse) -> Result<ClientResponse, Status> {
+    let mut responses = response.responses.into_iter().filter_map(|one| one.response);
     if response.succeeded {
-        let mut responses = responses;
         let did = |one| match one {
             Response::ResponsePut(_) => true,
             Response::ResponseDeleteRange(deleted) => deleted.deleted > 0,
             _ => false,
         };
-        return Ok(Answer::Txn(Ok(responses.any(did))));
+        return Ok(ClientResponse::Txn(Ok(responses.any(did))));
     }
     let read =
         responses.filter_map(|one| if let Response::ResponseRange(range) = one { Some(range.kvs) } else { None });
     let read: Vec<_> = read.flatten().collect();
-    Ok(Answer::Txn(Err(pairs(&read)?)))
-}
-
-/// Returns the fields `key` and `range_end` of a request.
-pub fn range(keys: Keys) -> (Bytes, Bytes) {
-    match keys {
-        Keys::One(key) => (key.into(), Bytes::new()),
-        // No key contains a character this high.
-        Keys::Prefix(prefix) if prefix.is_empty() => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
-        Keys::Prefix(prefix) => (prefix.clone().into(), format!("{prefix}\u{7f}").into()),
-    }
+    Ok(ClientResponse::Txn(Err(pairs(&read)?)))
 }
 
 /// Collects key-value pairs by key.

@@ -5,35 +5,8 @@ use std::iter::Peekable;
 
 use stentor_proto::mvccpb::Event;
 
+use crate::keys::Keys;
 use crate::log::{Change, Log, Pair, Published};
-
-/// The keys selected by a watch.
-#[derive(Clone, Debug)]
-#[allow(missing_docs)]
-pub enum Keys {
-    Key(String),
-    Prefix(String),
-    /// A key and everything below it, separated by `/`.
-    Segment(String),
-    /// Keys from the first one (inclusive) to the second (exclusive).
-    Interval(String, String),
-    All,
-}
-
-impl Keys {
-    /// Returns whether `key` is selected.
-    pub fn contains(&self, key: &str) -> bool {
-        match self {
-            Keys::Key(one) => key == one,
-            Keys::Prefix(prefix) => key.starts_with(prefix),
-            Keys::Segment(above) => {
-                key.strip_prefix(above.as_str()).is_some_and(|r| r.is_empty() || r.starts_with('/'))
-            }
-            Keys::Interval(start, end) => start.as_str() <= key && key < end.as_str(),
-            Keys::All => true,
-        }
-    }
-}
 
 /// The events selected by a watch.
 #[derive(Clone, Debug)]
@@ -146,11 +119,6 @@ impl<'a, I: Iterator<Item = &'a Change>> WatchChecker<I> {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Returns the next change that was not delivered yet.
-    pub fn missing(&mut self) -> Option<&'a Change> {
-        self.due.peek().copied()
     }
 }
 

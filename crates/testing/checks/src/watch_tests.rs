@@ -78,7 +78,7 @@ fn filtered_events_are_not_expected() {
     assert_eq!(due(Keys::All, false, false), 5);
     assert_eq!(due(Keys::All, true, false), 2);
     assert_eq!(due(Keys::All, false, true), 3);
-    assert_eq!(due(Keys::Key("a".to_owned()), false, false), 3);
+    assert_eq!(due(Keys::One("a".to_owned()), false, false), 3);
     assert_eq!(due(Keys::Interval("b".to_owned(), "c".to_owned()), false, false), 2);
     assert_eq!(due(Keys::Segment("a/b".to_owned()), false, false), 0);
 }

@@ -1,10 +1,14 @@
-//! The random workload. It uses few keys, so that every watch sees many events.
+//! The random workload: operations and watches. It uses few keys, so that every watch sees many events.
 
 use bytes::Bytes;
+use stentor_proto::etcdserverpb::WatchCreateRequest;
+use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 
-use crate::history::{ClientRequest, Keys};
+use crate::history::ClientRequest;
+use crate::keys::Keys;
 use crate::log::Log;
 use crate::random::Random;
+use crate::watch::Selection;
 
 /// Keys that test boundaries: parents, siblings, and the character before the slash.
 pub const KEYS: [&str; 10] = ["/a/1", "/a/1-x", "/a/1/x", "/a/1/y", "/a/10", "/a/2", "/a/2/x", "/b/1", "/b/1/x", "/c"];
@@ -13,7 +17,7 @@ pub const KEYS: [&str; 10] = ["/a/1", "/a/1-x", "/a/1/x", "/a/1/y", "/a/10", "/a
 pub const ROOT: &str = "/";
 
 /// Keys that are attached to leases. Other operations write them too.
-pub const LEASED: [&str; 4] = ["/a/1/y", "/b/1", "/l/1", "/l/2"];
+const LEASED: [&str; 4] = ["/a/1/y", "/b/1", "/l/1", "/l/2"];
 
 /// Value size in bytes: three of these with their previous values need a fragmented response, although each write is
 /// below the size limit.
@@ -50,7 +54,7 @@ impl Workload {
             self.large_due -= 1;
             let value = value(number, LARGE);
             let writes = KEYS.iter().take(3).map(|key| (key.to_string(), Some(value.clone()))).collect();
-            return ClientRequest::Txn { key: "/none".to_owned(), unless_changed_after: 0, writes };
+            return ClientRequest::unconditional_txn(writes);
         }
         match self.random.below(40) {
             0 => ClientRequest::Delete(Keys::Prefix("/b/".to_owned())),
@@ -90,18 +94,17 @@ impl Workload {
         let mut write = |key| (key, (!self.random.one_in(4)).then(|| value.clone()));
         let writes = keys.into_iter().map(&mut write).collect();
         if self.random.one_in(2) {
-            return ClientRequest::Txn { key: "/none".to_owned(), unless_changed_after: 0, writes };
+            return ClientRequest::unconditional_txn(writes);
         }
         // Mostly the key's current revision.
         let key = self.key();
         let modified = log.pair(&key).map_or(0, |pair| pair.modified);
         let unless_changed_after = if self.random.one_in(8) { modified + 1 } else { modified };
-        ClientRequest::Txn { key, unless_changed_after, writes }
+        ClientRequest::Txn { key, unless_changed_after, writes, lease: 0 }
     }
 
     fn key(&mut self) -> String {
-        let at = self.random.below(KEYS.len() as u64) as usize;
-        KEYS.get(at).copied().unwrap_or_default().to_owned()
+        pick_key(&mut self.random, &KEYS)
     }
 
     fn small(&mut self, number: usize) -> Bytes {
@@ -109,8 +112,93 @@ impl Workload {
     }
 }
 
-/// Values are unique per operation.
-fn value(number: usize, bytes: usize) -> Bytes {
+/// Where a watch starts.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs)]
+pub enum Start {
+    Now,
+    From(i64),
+    After(i64),
+}
+
+impl Start {
+    /// Returns the first revision of the watch, unless the server chooses it.
+    pub fn first(self) -> Option<i64> {
+        match self {
+            Start::Now => None,
+            Start::From(revision) => Some(revision),
+            Start::After(revision) => Some(revision + 1),
+        }
+    }
+}
+
+/// A request for a watch.
+#[derive(Clone, Debug)]
+#[allow(missing_docs)]
+pub struct WatchOptions {
+    pub selection: Selection,
+    pub start: Start,
+    pub progress: bool,
+    pub fragment: bool,
+}
+
+impl WatchOptions {
+    /// Generates a watch that starts within about `max_offset` revisions of the end of the log.
+    pub fn draw(random: &mut Random, log: &Log, max_offset: u64) -> WatchOptions {
+        let key = pick_key(random, &KEYS);
+        let keys = match random.below(6) {
+            0 => Keys::One(key),
+            1 => Keys::Prefix(key.chars().take(3).collect()),
+            2 | 3 => Keys::Segment(key),
+            4 => {
+                let other = pick_key(random, &KEYS);
+                if key == other { Keys::All } else { Keys::Interval(key.clone().min(other.clone()), key.max(other)) }
+            }
+            _ => Keys::All,
+        };
+        let back = random.below(max_offset) as i64;
+        let start = match random.below(5) {
+            0 | 1 => Start::Now,
+            // Only watchers that have missed nothing may start below the compacted revision.
+            2 => Start::From((log.revision - back).max(log.compacted() - back / 4).max(1)),
+            // Includes compacted and future revisions.
+            3 => Start::From((log.revision + max_offset as i64 * 2 / 3 - back * 2).max(1)),
+            _ => Start::After((log.revision - back).max(log.compacted()).max(1)),
+        };
+        let selection =
+            Selection { keys, prev_kv: random.one_in(2), skip_puts: random.one_in(8), skip_deletes: random.one_in(6) };
+        WatchOptions { selection, start, progress: random.one_in(2), fragment: !random.one_in(4) }
+    }
+
+    /// Returns the request of the protocol.
+    pub fn request(&self) -> WatchCreateRequest {
+        let Selection { ref keys, prev_kv, skip_puts, skip_deletes } = self.selection;
+        let (key, range_end) = keys.range();
+        let filters = [(skip_puts, FilterType::Noput), (skip_deletes, FilterType::Nodelete)];
+        WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: self.start.first().unwrap_or(0),
+            progress_notify: self.progress,
+            filters: filters.into_iter().filter_map(|(skips, filter)| skips.then_some(filter.into())).collect(),
+            prev_kv,
+            fragment: self.fragment,
+            watch_id: 0,
+        }
+    }
+}
+
+/// Picks a key to attach to a lease.
+pub fn leased_key(random: &mut Random) -> String {
+    pick_key(random, &LEASED)
+}
+
+fn pick_key(random: &mut Random, keys: &[&str]) -> String {
+    random.pick(keys).copied().unwrap_or_default().to_owned()
+}
+
+/// Returns a value of operation `number`, which starts with that number.
+pub fn value(number: usize, bytes: usize) -> Bytes {
     let mut value = format!("{number}.").into_bytes();
     value.resize(bytes.max(value.len()), b'.');
     value.into()

@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use stentor_checks::history::Pairs;
+use stentor_checks::keys::Keys;
+use stentor_checks::perform::pairs;
+use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
@@ -11,12 +15,14 @@ use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::v3electionpb::election_client::ElectionClient;
 use stentor_proto::v3lockpb::lock_client::LockClient;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 /// Clients that share a connection.
 #[derive(Clone)]
 #[allow(missing_docs)]
 pub struct Client {
+    pub channel: Channel,
     pub kv: KvClient<Channel>,
     pub watch: WatchClient<Channel>,
     pub lease: LeaseClient<Channel>,
@@ -31,7 +37,7 @@ impl Client {
     /// Connects to `http://HOST:PORT`. Messages may have any size.
     ///
     /// # Errors
-    /// An invalid address, or no answer within a minute.
+    /// An invalid address, or no response within a minute.
     pub async fn connect(endpoint: &str) -> Result<Client> {
         let address = Endpoint::from_shared(endpoint.to_owned()).context("invalid address")?;
         let channel = address.connect_timeout(Duration::from_secs(60)).connect().await;
@@ -47,6 +53,22 @@ impl Client {
         Ok(Client::on(address.connect_timeout(Duration::from_secs(1)).connect_lazy()))
     }
 
+    /// Returns the store's revision, by a linearizable read.
+    pub(crate) async fn revision(&self) -> Result<i64, Status> {
+        let range = RangeRequest { key: "none".into(), ..RangeRequest::default() };
+        let header = self.kv.clone().range(range).await?.into_inner().header;
+        Ok(header.ok_or_else(|| Status::data_loss("a response without a header"))?.revision)
+    }
+
+    /// Returns the server's own revision, and its pairs at `revision`, or the current ones if that is 0. The read is
+    /// serializable, so that no other member is involved.
+    pub(crate) async fn read(&self, keys: &Keys, revision: i64) -> Result<(i64, Pairs)> {
+        let (key, range_end) = keys.range();
+        let request = RangeRequest { key, range_end, revision, serializable: true, ..RangeRequest::default() };
+        let response = self.kv.clone().range(request).await?.into_inner();
+        Ok((response.header.context("no header")?.revision, pairs(&response.kvs)?))
+    }
+
     fn on(channel: Channel) -> Client {
         Client {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
@@ -56,7 +78,8 @@ impl Client {
             cluster: ClusterClient::new(channel.clone()),
             auth: AuthClient::new(channel.clone()),
             lock: LockClient::new(channel.clone()),
-            election: ElectionClient::new(channel),
+            election: ElectionClient::new(channel.clone()),
+            channel,
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+pub use stentor_checks::ledger::revision_of;
 use stentor_proto::etcdserverpb::watch_request::RequestUnion;
 use stentor_proto::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchProgressRequest};
 use stentor_proto::etcdserverpb::{WatchRequest, WatchResponse};
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Request, Status};
+use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::client::Client;
 
@@ -32,7 +33,7 @@ pub struct ProgressNotification {
 /// A response that confirms or cancels a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct WatchAnswer {
+pub struct Confirmation {
     pub watch_id: i64,
     /// True if the header contains cluster, member and term.
     pub has_full_header: bool,
@@ -47,7 +48,7 @@ pub struct WatchAnswer {
 pub struct Stream {
     requests: mpsc::Sender<WatchRequest>,
     responses: mpsc::UnboundedReceiver<Result<WatchResponse, Status>>,
-    answers: VecDeque<WatchAnswer>,
+    confirmations: VecDeque<Confirmation>,
     live: HashMap<i64, Vec<Event>>,
     /// Watchers cancelled by the server, for which no cancel request was sent yet.
     ended_by_server: HashSet<i64>,
@@ -69,26 +70,13 @@ impl Stream {
     /// Opens a stream with this metadata, which may contain a token.
     pub fn open_with(client: &Client, metadata: MetadataMap) -> Stream {
         let (requests, to_send) = mpsc::channel(1024);
-        let (received, responses) = mpsc::unbounded_channel();
         let mut client = client.watch.clone();
         let request = Request::from_parts(metadata, Extensions::default(), ReceiverStream::new(to_send));
-        // Use a separate task, since etcd sends no headers before its first response.
-        tokio::spawn(async move {
-            let mut stream = match client.watch(request).await {
-                Ok(answer) => answer.into_inner(),
-                Err(status) => return drop(received.send(Err(status))),
-            };
-            while let Some(response) = stream.message().await.transpose() {
-                let ended = response.is_err();
-                if received.send(response).is_err() || ended {
-                    return;
-                }
-            }
-        });
+        let responses = spawn_call(async move { client.watch(request).await });
         Stream {
             requests,
             responses,
-            answers: VecDeque::new(),
+            confirmations: VecDeque::new(),
             live: HashMap::new(),
             ended_by_server: HashSet::new(),
             twice: HashSet::new(),
@@ -142,11 +130,11 @@ impl Stream {
     ///
     /// # Errors
     /// There is no response in time, or the stream ends.
-    pub async fn answer(&mut self) -> Result<WatchAnswer> {
+    pub async fn confirmation(&mut self) -> Result<Confirmation> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            if let Some(answer) = self.answers.pop_front() {
-                return Ok(answer);
+            if let Some(confirmation) = self.confirmations.pop_front() {
+                return Ok(confirmation);
             }
             self.receive(deadline).await.context("waiting for the response to a create or cancel request")?;
         }
@@ -182,29 +170,6 @@ impl Stream {
             self.receive(deadline).await.with_context(|| format!("waiting for an event of revision {revision}"))?;
         }
         Ok(())
-    }
-
-    /// Waits until a watcher has received an event at or above this revision, or was cancelled. Returns the
-    /// cancellation, if any.
-    ///
-    /// # Errors
-    /// Neither happens in time, or the stream ends.
-    pub async fn await_revision_or_cancel(&mut self, watch_id: i64, revision: i64) -> Result<Option<WatchAnswer>> {
-        let deadline = Instant::now() + TIMEOUT;
-        while last_revision(self.events(watch_id)) < revision {
-            if let Some(answer) = self.answers.pop_front() {
-                return Ok(Some(answer));
-            }
-            self.receive(deadline).await.with_context(|| format!("waiting for an event of revision {revision}"))?;
-        }
-        Ok(None)
-    }
-
-    /// Processes responses until the stream ends, with or without an error.
-    pub async fn read_until_end(&mut self) {
-        while let Some(Ok(response)) = self.responses.recv().await {
-            self.take(response);
-        }
     }
 
     /// Requests progress repeatedly until a new notification reports this revision or a later one.
@@ -255,7 +220,7 @@ impl Stream {
             self.violations.push(format!("a response for watcher {id} between two fragments for watcher {open}"));
         }
         if response.created || response.canceled {
-            self.take_answer(&response);
+            self.take_confirmation(&response);
         } else if response.events.is_empty() {
             self.take_notification(&response);
         } else {
@@ -263,7 +228,7 @@ impl Stream {
         }
     }
 
-    fn take_answer(&mut self, response: &WatchResponse) {
+    fn take_confirmation(&mut self, response: &WatchResponse) {
         let id = response.watch_id;
         if response.canceled && !response.created && !self.live.contains_key(&id) && self.twice.remove(&id) {
             return;
@@ -277,7 +242,7 @@ impl Stream {
             }
         }
         let header = response.header.unwrap_or_default();
-        self.answers.push_back(WatchAnswer {
+        self.confirmations.push_back(Confirmation {
             watch_id: id,
             has_full_header: header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0,
             revision: header.revision,
@@ -329,7 +294,7 @@ impl Stream {
         self.live.contains_key(&watch_id)
     }
 
-    /// Sends cancel requests for watchers that the server has cancelled. Until then etcd answers no progress requests,
+    /// Sends cancel requests for watchers that the server has cancelled. Until then etcd responds to no progress requests,
     /// and considers their ids in use.
     ///
     /// # Errors
@@ -357,9 +322,25 @@ impl Stream {
     }
 }
 
-/// Returns the revision of an event.
-pub fn revision_of(event: &Event) -> i64 {
-    event.kv.as_ref().map_or(0, |pair| pair.mod_revision)
+/// Makes a streaming call in a separate task, since etcd sends no headers before its first response. Returns the
+/// responses, and the error that ends them.
+pub(crate) fn spawn_call<T: Send + 'static>(
+    call: impl Future<Output = Result<Response<Streaming<T>>, Status>> + Send + 'static,
+) -> mpsc::UnboundedReceiver<Result<T, Status>> {
+    let (received, responses) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        let mut stream = match call.await {
+            Ok(response) => response.into_inner(),
+            Err(status) => return drop(received.send(Err(status))),
+        };
+        while let Some(response) = stream.message().await.transpose() {
+            let ended = response.is_err();
+            if received.send(response).is_err() || ended {
+                return;
+            }
+        }
+    });
+    responses
 }
 
 fn last_revision(events: &[Event]) -> i64 {

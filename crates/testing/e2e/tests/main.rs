@@ -24,5 +24,22 @@ macro_rules! with_each_server {
     )*};
 }
 
+/// Makes the tests of [`with_each_server`] for each case in [`common`].
+macro_rules! common_tests {
+    ($($name:ident $(since $oldest:literal)?),* $(,)?) => {
+        mod processes {
+            $(async fn $name(binary: &std::path::Path) -> anyhow::Result<()> {
+                super::$name(crate::sdk::process::Fixture::start(binary).await?).await
+            })*
+
+            with_each_server!($($name $(since $oldest)?),*);
+        }
+    };
+}
+
+#[path = "../../../client/tests/common/mod.rs"]
+mod common;
+#[cfg(target_os = "linux")]
+mod endpoints;
 mod interop;
 mod sdk;

@@ -27,7 +27,7 @@ macro_rules! targets {
 }
 
 targets! {
-    answers: stentor_fuzz::targets::ANSWERS;
+    responses: stentor_fuzz::targets::RESPONSES;
     config_file: stentor_fuzz::targets::CONFIG_FILE;
     config_flags: stentor_fuzz::targets::CONFIG_FLAGS;
     connection: stentor_fuzz::targets::CONNECTION;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::{Error, Registry};
 
 /// Held while a request is handled and its response is sent.
-pub(crate) static ANSWERING: Mutex<()> = Mutex::new(());
+pub(crate) static RESPONDING: Mutex<()> = Mutex::new(());
 
 /// Maximum time to read a request, and to write the response.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -93,15 +93,15 @@ fn handle_connection(registry: &Registry, stream: &TcpStream) -> io::Result<()> 
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let request = read(&mut BufReader::new(stream))?;
-    let answering = ANSWERING.lock();
+    let responding = RESPONDING.lock();
     let response = request.map_or_else(
         || Response::new(BAD_REQUEST, "not a request that is understood here\n"),
-        |request| answer(registry, &request),
+        |request| respond(registry, &request),
     );
     let mut stream = stream;
     stream.write_all(&response.bytes())?;
     stream.flush()?;
-    drop(answering);
+    drop(responding);
     stream.shutdown(Shutdown::Write)
 }
 
@@ -141,7 +141,7 @@ fn read(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
 }
 
 /// Performs a request.
-fn answer(registry: &Registry, request: &Request) -> Response {
+fn respond(registry: &Registry, request: &Request) -> Response {
     let Some(name) = request.target.strip_prefix('/') else {
         return Response::new(BAD_REQUEST, "the path must begin with /\n");
     };
@@ -166,7 +166,7 @@ mod tests {
 
     fn request(registry: &Registry, method: &str, target: &str, body: &str) -> (&'static str, String) {
         let request = Request { method: method.into(), target: target.into(), body: body.into() };
-        let response = answer(registry, &request);
+        let response = respond(registry, &request);
         (response.status, response.body)
     }
 

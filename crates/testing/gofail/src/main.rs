@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use stentor_gofail::Registry;
 use stentor_proto::failpoints::{HANDLER, Handler};
-use stentor_server::config::{self, Command};
+use stentor_server::config::Command;
+use stentor_server::program;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Environment variable with the initial failpoints: `name=terms;name=terms`.
@@ -18,7 +19,7 @@ const SERVE: &str = "GOFAIL_HTTP";
 
 static POINTS: LazyLock<Registry> = LazyLock::new(|| {
     Registry::new(&[
-        stentor_mvcc::failpoints::ALL,
+        stentor_mvcc::internal::failpoints::ALL,
         stentor_raft::failpoints::ALL,
         stentor_node::failpoints::ALL,
         stentor_kv_watch::failpoints::ALL,
@@ -40,7 +41,7 @@ impl Handler for ByTerms {
 }
 
 fn main() -> Result<ExitCode> {
-    let (config, mut warnings) = match config::load(env::args_os().skip(1), env::vars_os())? {
+    let (config, mut warnings) = match program::read_command()? {
         Command::Run { config, warnings } => (config, warnings),
         Command::Print(text) => {
             print!("{text}");
@@ -58,7 +59,7 @@ fn main() -> Result<ExitCode> {
         let address = stentor_gofail::serve(&POINTS, &address).with_context(|| format!("{SERVE}={address}"))?;
         warnings.push(format!("serving failpoints at {address}"));
     }
-    Ok(stentor_server::process::run(&config, &warnings))
+    Ok(program::run(&config, &warnings))
 }
 
 fn variable(name: &'static str) -> Result<Option<String>> {

@@ -65,7 +65,7 @@ impl Point {
 
     fn end_process(&self, why: &str) -> ! {
         // Wait until the HTTP response that set the terms was sent.
-        let _answered = http::ANSWERING.lock();
+        let _responded = http::RESPONDING.lock();
         tracing::error!(failpoint = self.name, why, "a failpoint ends the process");
         std::process::abort()
     }

@@ -1,5 +1,7 @@
 //! What Stentor's tests share.
 
+#[cfg(feature = "cluster")]
+pub mod auth;
 #[cfg(feature = "ca")]
 pub mod ca;
 #[cfg(feature = "cluster")]

@@ -13,6 +13,11 @@ pub fn quick_or_ci<T>(quick: T, ci: T) -> T {
     if count("STENTOR_TEST_CI", 0) > 0 { ci } else { quick }
 }
 
+/// Returns `full` under `cargo xtask test --full`, and otherwise `quick`.
+pub fn quick_or_full<T>(quick: T, full: T) -> T {
+    if count("STENTOR_TEST_FULL", 0) > 0 { full } else { quick }
+}
+
 /// Returns the number in an environment variable, or `default` if it isn't set.
 ///
 /// # Panics

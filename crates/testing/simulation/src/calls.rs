@@ -48,11 +48,11 @@ impl Calls {
     }
 }
 
-/// Waits for a response.
+/// Waits for the response of a unary call.
 ///
 /// # Errors
 /// The call failed or timed out.
-pub(crate) async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+pub(crate) async fn unary<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
     in_time(call).await.map(Response::into_inner)
 }
 
@@ -61,5 +61,5 @@ pub(crate) async fn answer<T>(call: impl Future<Output = Result<Response<T>, Sta
 /// # Errors
 /// The call failed or timed out.
 pub(crate) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
+    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
 }

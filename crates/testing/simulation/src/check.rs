@@ -1,4 +1,4 @@
-//! Checks each watch against the log.
+//! Checks each watch of the client library: where it starts, its events, and why it ends.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use stentor_checks::lineages::Lineages;
 use stentor_checks::watch::WatchChecker;
 use stentor_client::ErrorKind;
 
-use crate::watcher::{End, Item, Record, Start};
+use crate::watcher::{End, Item, Record};
 
 /// Events of a run that justify the end of a watch.
 #[derive(Debug, Default)]
@@ -34,20 +34,19 @@ pub(crate) fn check(record: &Record, lineages: &Lineages, disruptions: &Disrupti
     let Some((position, confirmed_revision)) = record.created else {
         return check_end(record, lineages, disruptions, None);
     };
-    let start = match (record.options.start, position) {
-        (Start::Now, Some(after)) if after < record.requested_revision => {
+    let start = match (record.options.start.first(), position) {
+        (None, Some(after)) if after < record.requested_revision => {
             return Err(format!(
                 "starts after revision {after}, although revision {} was known before the request",
                 record.requested_revision
             ));
         }
-        (Start::Now, Some(after)) if after > confirmed_revision => {
+        (None, Some(after)) if after > confirmed_revision => {
             return Err(format!("starts after revision {after}, but the log was only at {confirmed_revision}"));
         }
-        (Start::Now, Some(after)) => after + 1,
-        (Start::Now, None) => return Err("has no start position".to_owned()),
-        (Start::From(revision), _) => revision,
-        (Start::After(revision), _) => revision + 1,
+        (None, Some(after)) => after + 1,
+        (None, None) => return Err("has no start position".to_owned()),
+        (Some(first), _) => first,
     };
     let selection = &record.options.selection;
     let mut checker = WatchChecker::new(selection.due(lineages.of(start), start), selection.prev_kv);
@@ -55,7 +54,6 @@ pub(crate) fn check(record: &Record, lineages: &Lineages, disruptions: &Disrupti
         match item {
             Item::Events(batch) => checker.check_batch(batch)?,
             Item::Progress(revision) => checker.check_progress(*revision, "a progress notification")?,
-            Item::HalfOpen | Item::ResumedBehind | Item::LeftLeaderless => {}
         }
     }
     checker.check_progress(record.position.unwrap_or_default(), "the position")?;
@@ -67,11 +65,8 @@ pub(crate) fn check(record: &Record, lineages: &Lineages, disruptions: &Disrupti
 
 /// Returns the first revision of a watch. `None` if it was never confirmed.
 pub(crate) fn start(record: &Record) -> Option<i64> {
-    Some(match (record.options.start, record.created?.0) {
-        (Start::Now, after) => after? + 1,
-        (Start::From(revision), _) => revision,
-        (Start::After(revision), _) => revision + 1,
-    })
+    let (position, _) = record.created?;
+    record.options.start.first().or(position.map(|after| after + 1))
 }
 
 fn check_end(
@@ -88,11 +83,7 @@ fn check_end(
     };
     let right = match kind {
         ErrorKind::Compacted => {
-            let first = match record.options.start {
-                Start::Now => start.unwrap_or(record.requested_revision + 1),
-                Start::From(revision) => revision,
-                Start::After(revision) => revision + 1,
-            };
+            let first = record.options.start.first().or(start).unwrap_or(record.requested_revision + 1);
             let cursor = record.position.map_or(first, |position| first.max(position + 1));
             // A relay cancels the watchers of a lineage that has ended without knowing where the next one begins.
             let has_ended = lineages.number(cursor) + 1 < lineages.logs().len();

@@ -1,9 +1,10 @@
+use stentor_checks::keys::Keys;
 use stentor_checks::lineages::Origin;
 use stentor_checks::log::{Log, Pair, Published};
-use stentor_checks::watch::{Keys, PreviousPair, Selection, WatchBatch, WatchEvent};
+use stentor_checks::watch::{PreviousPair, Selection, WatchBatch, WatchEvent};
+use stentor_checks::workload::{Start, WatchOptions};
 
 use super::*;
-use crate::watcher::WatchOptions;
 
 fn pair(revision: i64) -> Pair {
     Pair { value: format!("{revision}.").into(), created: revision, modified: revision, version: 1, lease: 0 }
@@ -30,26 +31,9 @@ fn taken(revision: i64) -> WatchBatch {
 /// A watch from revision 3 on that has received these revisions.
 fn record(revisions: &[i64]) -> Record {
     let selection = Selection { keys: Keys::All, prev_kv: false, skip_puts: false, skip_deletes: false };
-    let options = WatchOptions {
-        selection,
-        start: Start::From(3),
-        progress: false,
-        fragment: false,
-        buffer_bytes: None,
-        slow: None,
-        gives_up: None,
-    };
-    Record {
-        name: "w".to_owned(),
-        options,
-        requested_at: Duration::ZERO,
-        requested_revision: 4,
-        created: Some((Some(2), 4)),
-        items: revisions.iter().map(|revision| Item::Events(taken(*revision))).collect(),
-        position: None,
-        leaderless: None,
-        end: None,
-    }
+    let options = WatchOptions { selection, start: Start::From(3), progress: false, fragment: false };
+    let items = revisions.iter().map(|revision| Item::Events(taken(*revision))).collect();
+    Record { created: Some((Some(2), 4)), items, ..Record::new("w".to_owned(), options, Duration::ZERO, 4) }
 }
 
 fn wrong(record: &Record) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
-use stentor_mvcc::{LeaseId, LogPosition};
+use stentor_mvcc::{Hashed, LeaseId, LogPosition};
 use stentor_state::{Lease, View};
 
 use crate::world::WorldState;
@@ -54,7 +54,7 @@ pub(crate) fn unconverged(state: &WorldState) -> Vec<String> {
     }
     if let Some(database) = &state.database {
         // Every host has a member, and those of earlier processes are forgotten.
-        let present = database.service.with_tables(|tables| tables.present.len());
+        let present = database.service.with_tables(|tables| tables.heartbeats.len());
         let serving = state.hosts.iter().filter(|host| host.is_serving).count();
         let listed = running.iter().map(|member| member.members.len()).min().unwrap_or_default();
         if [present, serving, listed] != [state.hosts.len(); 3] {
@@ -107,7 +107,7 @@ pub(crate) fn alarms(state: &WorldState) -> Vec<String> {
 /// Lists differences between members that have applied the same entries.
 pub(crate) fn differences(state: &WorldState) -> Vec<String> {
     let content = |view: &View| {
-        let hash = view.hash_history(0).map_err(|error| error.to_string())?;
+        let hash = view.hash(Hashed::History(None)).map_err(|error| error.to_string())?;
         let members: Vec<_> = view.members().iter().cloned().collect();
         let lease = |(id, lease): (LeaseId, &Lease)| {
             let keys: Vec<_> = view.attachments().keys_of(id).cloned().collect();

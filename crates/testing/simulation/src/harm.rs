@@ -5,7 +5,7 @@ use stentor_harness::disk::FaultyDisk;
 use stentor_harness::in_process::Disks;
 use stentor_mvcc::engine::memory;
 use stentor_mvcc::engine::{Family, Read as _};
-use stentor_raft::log::{Disk as _, NOTE};
+use stentor_raft::log::{Disk as _, END_MARKER};
 
 use crate::reached::Reached;
 
@@ -21,7 +21,7 @@ pub(crate) enum Harm {
     CutLog,
     /// Overwrites the end of the log with zeros.
     ZeroLog,
-    /// Deletes a segment, the note of the log's end, or all of them.
+    /// Deletes a segment, the log's end marker, or all of them.
     DeleteLog,
     /// Makes a record of the store unreadable. The member may be running.
     DamageStore,
@@ -64,8 +64,8 @@ impl Harm {
         }
     }
 
-    /// Returns whether only the note of the log's end reveals this. The note may lag after a power failure.
-    pub(crate) fn needs_note(self) -> bool {
+    /// Returns whether only the log's end marker reveals this. The marker may lag after a power failure.
+    pub(crate) fn needs_end_marker(self) -> bool {
         matches!(self, Harm::ZeroLog | Harm::Older(Part::Log))
     }
 
@@ -110,7 +110,7 @@ impl Harm {
             }
             Harm::DeleteLog => match random.below(3) {
                 0 => _ = log.delete(&last_segment(&log).0),
-                1 => _ = log.delete(NOTE),
+                1 => _ = log.delete(END_MARKER),
                 _ => log.clear(),
             },
             Harm::DamageStore => _ = disks.engine().damage_any(random.next()),

@@ -195,7 +195,7 @@ impl Incidents {
             voters.swap(leader, place as usize);
         }
         let (rest, lagging) = voters.split_at(voters.len() - minority);
-        let (victims, witnesses) = rest.split_at(self.random.between(1, minority as u64) as usize);
+        let (victims, survivors) = rest.split_at(self.random.between(1, minority as u64) as usize);
         let harms: Vec<_> = victims.iter().map(|host| (*host, Harm::draw(&mut self.random))).collect();
         let older = harms.iter().filter(|(_, harm)| matches!(harm, Harm::Older(_)));
         let mut steps: Vec<_> = older.map(|(host, _)| Step::Copy(*host)).collect();
@@ -206,18 +206,18 @@ impl Incidents {
             steps.extend([Step::RollBack(*host), Step::Start(*host), Step::AwaitHealth(*host)]);
             return steps;
         }
-        // In an ambush, the only intact members with the newest writes stay down while the others could elect a leader.
-        let (lagging, witnesses) = if self.random.one_in(3) { (&[][..], &[][..]) } else { (lagging, witnesses) };
-        state.reached.ambushes += u64::from(!lagging.is_empty());
+        // If some lag, the only intact members with the newest writes stay down while the others could elect a leader.
+        let (lagging, survivors) = if self.random.one_in(3) { (&[][..], &[][..]) } else { (lagging, survivors) };
+        state.reached.damaged_beside_lagging += u64::from(!lagging.is_empty());
         steps.extend(lagging.iter().copied().map(Step::Kill));
         // The last frame of a log then tends to hold a committed write.
         steps.extend([self.pause(100, 1_000), Step::AwaitWrite(now + Duration::from_secs(3))]);
-        steps.extend(witnesses.iter().copied().map(Step::Kill));
+        steps.extend(survivors.iter().copied().map(Step::Kill));
         steps.extend(harms.iter().map(|(host, harm)| Step::Harm(*host, *harm)));
         steps.push(self.pause(0, 300));
         steps.extend(victims.iter().chain(lagging).copied().map(Step::Start));
         steps.push(self.pause(2_500, 4_500));
-        steps.extend(witnesses.iter().copied().map(Step::Start));
+        steps.extend(survivors.iter().copied().map(Step::Start));
         for (host, _) in harms.iter().filter(|(_, harm)| *harm == Harm::Restore) {
             // The member advises to move the directory away.
             steps.extend([self.pause(0, 3_000), Step::Harm(*host, Harm::LoseDisk), Step::Start(*host)]);
@@ -277,7 +277,7 @@ impl Incidents {
         let now = sim.elapsed();
         match *step {
             Step::Harm(_, Harm::DamageStore) if self.random.one_in(2) => {}
-            Step::Harm(host, harm) if harm.needs_note() => faults::crash(sim, world, host, Crash::Process),
+            Step::Harm(host, harm) if harm.needs_end_marker() => faults::crash(sim, world, host, Crash::Process),
             Step::Terminate(host) => faults::crash(sim, world, host, Crash::Process),
             Step::RollBack(_) if self.promised.is_some() => {}
             Step::Kill(host)
@@ -347,7 +347,7 @@ impl Incidents {
     }
 
     fn harm(&mut self, state: &mut WorldState, host: usize, harm: Harm) -> turmoil::Result {
-        let harm = if harm.needs_note() && state.hosts[host].has_lost_power { Harm::FlipLog } else { harm };
+        let harm = if harm.needs_end_marker() && state.hosts[host].has_lost_power { Harm::FlipLog } else { harm };
         let other = match harm {
             Harm::Older(_) => self.copies[host].clone(),
             Harm::Foreign(_) => {

@@ -3,18 +3,14 @@
 
 use std::time::Duration;
 
-use futures::stream;
-use stentor_checks::history::{Answer, ClientRequest, LeaseLife};
-use stentor_checks::perform::perform;
+use stentor_checks::history::{ClientRequest, LeaseLife};
+use stentor_checks::perform::{self, perform};
 use stentor_checks::random::Random;
-use stentor_checks::workload::LEASED;
-use stentor_proto::etcdserverpb::kv_client::KvClient;
-use stentor_proto::etcdserverpb::lease_client::LeaseClient;
-use stentor_proto::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
+use stentor_checks::workload::leased_key;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::calls::{Calls, answer, in_time};
+use crate::calls::{Calls, in_time};
 use crate::world::{World, now};
 
 /// Runs a program that uses one lease after another, until the run closes.
@@ -37,8 +33,8 @@ async fn use_lease(world: &World, name: &str, calls: &Calls, random: &mut Random
         calls.to(host)
     };
     let renewed_at = now();
-    let request = LeaseGrantRequest { ttl: random.between(1, 5) as i64, id: 0 };
-    let granted = answer(LeaseClient::new(any(random)?).lease_grant(request)).await?;
+    let ttl = random.between(1, 5) as i64;
+    let granted = in_time(perform::grant(any(random)?, ttl)).await?;
     let id = granted.id;
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
     {
@@ -49,7 +45,11 @@ async fn use_lease(world: &World, name: &str, calls: &Calls, random: &mut Random
         state.trace_event(now(), format_args!("{name} has lease {id:x} for {} s", granted.ttl));
     }
     for _ in 0..random.between(1, 2) {
-        attach(world, name, KvClient::new(any(random)?), id, random).await;
+        let channel = any(random)?;
+        let value = format!("{}.leased", world.lock().history.operations.len()).into();
+        let put = ClientRequest::Put { key: leased_key(random), value, lease: id };
+        // Without a response the key may be attached.
+        let _ = operate(world, format!("{name} attaches"), channel, put).await;
     }
     for _ in 0..random.below(6) {
         tokio::time::sleep(ttl.mul_f64(0.2) + random.millis(0, ttl.as_millis() as u64 / 3)).await;
@@ -60,34 +60,23 @@ async fn use_lease(world: &World, name: &str, calls: &Calls, random: &mut Random
         }
     }
     if random.one_in(3) {
-        revoke(world, name, LeaseClient::new(any(random)?), id).await?;
+        operate(world, format!("{name} revokes"), any(random)?, ClientRequest::Revoke(id)).await?;
+        world.lock().reached.revocations += 1;
     }
     Ok(())
 }
 
-async fn attach(world: &World, name: &str, kv: KvClient<Channel>, lease: i64, random: &mut Random) {
-    let key = LEASED.get(random.below(LEASED.len() as u64) as usize).copied().unwrap_or_default().to_owned();
-    let (at, request) = {
-        let mut state = world.lock();
-        let value = format!("{}.leased", state.history.operations.len()).into();
-        let request = ClientRequest::Put { key, value, lease };
-        (state.history.record_request(format!("{name} attaches"), request.clone()), request)
-    };
-    if let Ok((revision, done)) = in_time(perform(kv, &request)).await {
-        world.lock().record_response(at, revision, done);
-    }
+async fn operate(world: &World, name: String, channel: Channel, request: ClientRequest) -> Result<(), Status> {
+    let at = world.lock().history.record_request(name, request.clone());
+    let (revision, response) = in_time(perform(channel, &request)).await?;
+    world.lock().record_response(at, revision, response);
+    Ok(())
 }
 
 /// Renews a lease. Returns whether it still exists.
 async fn renew(world: &World, channel: Channel, id: i64) -> Result<bool, Status> {
     let renewed_at = now();
-    let once = stream::iter([LeaseKeepAliveRequest { id }]);
-    let mut client = LeaseClient::new(channel);
-    let renewing = async {
-        let mut answers = client.lease_keep_alive(once).await?.into_inner();
-        answers.message().await.map(tonic::Response::new)
-    };
-    let renewed = answer(renewing).await?.ok_or_else(|| Status::unavailable("no answer"))?;
+    let renewed = in_time(perform::renew(channel, id)).await?;
     if renewed.ttl <= 0 {
         return Ok(false);
     }
@@ -100,14 +89,4 @@ async fn renew(world: &World, channel: Channel, id: i64) -> Result<bool, Status>
         life.renewed_at = life.renewed_at.max(renewed_at);
     }
     Ok(true)
-}
-
-async fn revoke(world: &World, name: &str, mut client: LeaseClient<Channel>, id: i64) -> Result<(), Status> {
-    let at = world.lock().history.record_request(format!("{name} revokes"), ClientRequest::Revoke(id));
-    let response = answer(client.lease_revoke(LeaseRevokeRequest { id })).await?;
-    let revision = response.header.unwrap_or_default().revision;
-    let mut state = world.lock();
-    state.reached.revocations += 1;
-    state.record_response(at, revision, Answer::Done);
-    Ok(())
 }

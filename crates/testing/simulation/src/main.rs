@@ -83,7 +83,7 @@ enum Hazard {
     CancelledWaits,
     /// Rows that can be read, although a failover may replace them
     UnreplicatedRows,
-    /// A deposed primary that answers reads
+    /// A deposed primary that serves reads
     DeposedPrimary,
 }
 

@@ -17,8 +17,7 @@ use stentor_proto::storagepb::Identity;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_server::ErrorKind;
 use stentor_server::config::Config;
-use stentor_server::instance::{Instance, ServePeers};
-use stentor_server::member::Member;
+use stentor_server::member::{Member, ServePeers};
 use stentor_transport::{Accepted, Listener};
 use tokio::sync::Notify;
 use turmoil::net::{TcpListener, TcpStream};
@@ -157,7 +156,7 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         )
     };
     // A real server listens from the start, so that connections queue up. But new members would then wait for each
-    // other's answers until they time out.
+    // other's responses until they time out.
     let early = if starts > 1 { Some(listen().await?) } else { None };
     let received = Arc::new(ReceivedStorage {
         world: world.clone(),
@@ -173,8 +172,8 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         let peers = peers.clone();
         Box::new(move |server, app| peers.iter().for_each(|peer| server.serve(peer.clone(), app.clone())))
     });
-    let server = match Instance::start_answering(&disks, &config, environment, damage, &adapt, serve_peers).await {
-        Ok(server) => server,
+    let member = match Member::start_with_peers(&disks, &config, environment, damage, &adapt, serve_peers).await {
+        Ok(member) => member,
         // The contacted member may not know of the addition yet.
         Err(error) if error.kind() == ErrorKind::Join => return Ok(Exit::NotJoined),
         Err(error) if has_journal && error.kind() == ErrorKind::Damaged => {
@@ -187,7 +186,6 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         Some(listeners) => listeners,
         None => listen().await?,
     };
-    let member = &server.member;
     let node = &member.node;
     received.has_started.store(true, Ordering::Relaxed);
     let end = Arc::new(Notify::new());
@@ -205,7 +203,7 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
         state.reached.merged_deletes += u64::from(has_merged_deletes(&node.view()));
         state.reached.interrupted_compactions +=
             u64::from(node.store().compaction_finished() < node.view().complete_from());
-        state.count_metrics(number, Some(server.metrics.clone()));
+        state.count_metrics(number, Some(member.metrics.clone()));
         let host = &mut state.hosts[number];
         host.node = Arc::downgrade(node);
         host.end = end.clone();
@@ -219,10 +217,10 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
             world.lock().check_damage(number, format_args!("refuses to serve: {error}"));
             return std::future::pending().await;
         }
-        peers.into_iter().filter(|_| !has_journal).for_each(|listener| server.serve_peers(listener));
+        peers.into_iter().filter(|_| !has_journal).for_each(|listener| member.serve_peers(listener));
         // Otherwise the disk has failed, and the member waits until it is stopped.
         if node.leadership.caught_up().await.is_ok() {
-            server.serve_clients(clients);
+            member.serve_clients(clients);
             member.set_serving().await;
             let mut state = world.lock();
             state.trace_event(now(), format_args!("m{number} serves"));
@@ -256,9 +254,9 @@ async fn run_member(world: &World, number: usize, role: &Role, mut random: Rando
     };
     world.lock().hosts[number].is_serving = false;
     if exit != Exit::Removed {
-        hand_over(world, number, member).await;
+        hand_over(world, number, &member).await;
     }
-    server.stop().await;
+    member.stop().await;
     disks.close();
     world.lock().hosts[number].node = Weak::new();
     Ok(exit)

@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::{
 };
 use tonic::Status;
 
-use crate::calls::{Calls, answer};
+use crate::calls::{Calls, unary};
 use crate::member;
 use crate::world::{Role, World, now};
 
@@ -72,9 +72,9 @@ async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random
     let voters: Vec<_> = members.values().filter(|member| !member.is_learner).collect();
     if let Some(learner) = members.values().find(|member| member.is_learner) {
         if random.one_in(8) {
-            answer(client.member_remove(MemberRemoveRequest { id: learner.id })).await?;
+            unary(client.member_remove(MemberRemoveRequest { id: learner.id })).await?;
         } else {
-            answer(client.member_promote(MemberPromoteRequest { id: learner.id })).await?;
+            unary(client.member_promote(MemberPromoteRequest { id: learner.id })).await?;
             world.lock().reached.promotions += 1;
         }
         world.trace_event(format_args!("{NAME}: learner {:x} was promoted or removed", learner.id));
@@ -86,13 +86,13 @@ async fn step(world: &World, calls: &Calls, changes: bool, closing: bool, random
             // A second voter that never starts would cost the quorum for good.
             let is_learner = !random.one_in(3) || is_small;
             let request = MemberAddRequest { peer_ur_ls: vec![member::peer_url(spare)], is_learner };
-            answer(client.member_add(request)).await?;
+            unary(client.member_add(request)).await?;
             world.lock().reached.additions += 1;
             world.trace_event(format_args!("{NAME}: m{spare} is added"));
         }
         _ if voters.len() > MIN_VOTERS => {
             let Some(removed) = voters.get(random.below(voters.len() as u64) as usize) else { return Ok(()) };
-            answer(client.member_remove(MemberRemoveRequest { id: removed.id })).await?;
+            unary(client.member_remove(MemberRemoveRequest { id: removed.id })).await?;
             world.lock().reached.removals += 1;
             world.trace_event(format_args!("{NAME}: {:x} is removed", removed.id));
         }
@@ -109,7 +109,7 @@ async fn members(
     linearizable: bool,
 ) -> Result<BTreeMap<usize, Member>, Status> {
     let channel = calls.to(some_host(world, random))?;
-    let list = answer(ClusterClient::new(channel).member_list(MemberListRequest { linearizable })).await?;
+    let list = unary(ClusterClient::new(channel).member_list(MemberListRequest { linearizable })).await?;
     let has_journal = world.lock().database.is_some();
     let is_at = |member: &Member, number: usize| match has_journal {
         true => member.name == member::name(number),
@@ -160,7 +160,7 @@ async fn compare_hashes(world: &World, calls: &Calls, random: &mut Random) -> Re
     for _ in 0..2 {
         let host = some_host(world, random);
         let mut client = MaintenanceClient::new(calls.to(host)?);
-        let response = answer(client.hash_kv(HashKvRequest { revision })).await?;
+        let response = unary(client.hash_kv(HashKvRequest { revision })).await?;
         hashes.push((host, response.hash));
     }
     if let [(one, hash), (other, another)] = hashes[..]
@@ -193,7 +193,7 @@ async fn move_member(
     };
     world.trace_event(format_args!("{NAME}: m{number} moves to {peer_ur_ls:?}"));
     let mut client = ClusterClient::new(calls.to(some_host(world, random))?);
-    answer(client.member_update(MemberUpdateRequest { id: member.id, peer_ur_ls })).await?;
+    unary(client.member_update(MemberUpdateRequest { id: member.id, peer_ur_ls })).await?;
     world.lock().reached.moves += 1;
     Ok(())
 }
@@ -206,11 +206,11 @@ async fn move_leader(
 ) -> Result<(), Status> {
     let hosts: Vec<_> = members.keys().copied().collect();
     let any = |random: &mut Random| hosts.get(random.below(hosts.len() as u64) as usize).copied().unwrap_or_default();
-    let status = answer(MaintenanceClient::new(calls.to(any(random))?).status(StatusRequest {})).await?;
+    let status = unary(MaintenanceClient::new(calls.to(any(random))?).status(StatusRequest {})).await?;
     let leader = members.iter().find(|(_, member)| member.id == status.leader).map(|(number, _)| *number);
     let leader = leader.ok_or_else(|| Status::unavailable("no leader"))?;
     let target_id = members.get(&any(random)).map_or(0, |member| member.id);
-    answer(MaintenanceClient::new(calls.to(leader)?).move_leader(MoveLeaderRequest { target_id })).await?;
+    unary(MaintenanceClient::new(calls.to(leader)?).move_leader(MoveLeaderRequest { target_id })).await?;
     let mut state = world.lock();
     if target_id != status.leader {
         state.reached.transfers += 1;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use stentor_checks::history::{ClientRequest, Keys};
+use stentor_checks::history::ClientRequest;
+use stentor_checks::keys::Keys;
 use stentor_checks::perform::perform;
 use stentor_checks::random::Random;
 use stentor_checks::workload::Workload;
@@ -11,7 +12,7 @@ use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
-use crate::calls::{Calls, answer, in_time};
+use crate::calls::{Calls, in_time, unary};
 use crate::world::{World, WorldState};
 
 /// Runs a program until the run closes.
@@ -25,19 +26,18 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
         tokio::time::sleep(pause).await;
         let member = world.lock().some_host(&mut random);
         let Ok(channel) = calls.to(member) else { return };
-        let kv = KvClient::new(channel);
         let compaction = workload.compaction(world.lock().log());
         if let Some(revision) = compaction {
-            compact(&world, member, kv.clone(), revision).await;
+            compact(&world, member, KvClient::new(channel.clone()), revision).await;
         }
         let Some((at, request)) = draw(&world, &mut workload, &format!("{name}.{number} by m{member}")) else { return };
-        let answered = in_time(perform(kv, &request)).await;
+        let result = in_time(perform(channel, &request)).await;
         let mut state = world.lock();
-        match answered {
-            Ok((revision, answer)) => {
-                state.reached.count_answer(&request, &answer);
+        match result {
+            Ok((revision, response)) => {
+                state.reached.count_response(&request, &response);
                 check_own_writes(&mut state, member, &request, revision, written.entry(member).or_default());
-                state.record_response(at, revision, answer);
+                state.record_response(at, revision, response);
             }
             Err(error) => {
                 state.reached.calls_failed += 1;
@@ -53,7 +53,7 @@ pub(crate) async fn run(world: World, name: String, calls: Calls, mut workload: 
 /// Checks that a serializable read from the copy of a relay sees what the program has `written` through that relay.
 fn check_own_writes(state: &mut WorldState, host: usize, request: &ClientRequest, revision: i64, written: &mut i64) {
     let Some(prefix) = state.relay(host).map(|relay| relay.prefix) else { return };
-    state.reached.relay_prefix_answers += u64::from(!prefix.is_empty());
+    state.reached.relay_prefix_responses += u64::from(!prefix.is_empty());
     match request {
         ClientRequest::Read { keys: Keys::One(key) | Keys::Prefix(key), serializable: true }
             if *written > 0 && key.starts_with(prefix) =>
@@ -61,7 +61,7 @@ fn check_own_writes(state: &mut WorldState, host: usize, request: &ClientRequest
             state.reached.relay_reads_after_writes += 1;
             // After a restore, a relay may have had sources in both lineages.
             if revision < *written && state.lineages.of(*written).base <= revision {
-                state.wrong.push(format!("m{host} answers a read at revision {revision} after a write at {written}"));
+                state.wrong.push(format!("m{host} serves a read at revision {revision} after a write at {written}"));
             }
         }
         ClientRequest::Read { .. } => {}
@@ -83,7 +83,7 @@ fn draw(world: &World, workload: &mut Workload, name: &str) -> Option<(usize, Cl
 async fn compact(world: &World, host: usize, mut kv: KvClient<Channel>, revision: i64) {
     world.lock().lineages.of_mut(revision).requested_compactions.insert(revision);
     // The effect is visible in the stores.
-    if answer(kv.compact(CompactionRequest { revision, physical: false })).await.is_ok() {
+    if unary(kv.compact(CompactionRequest { revision, physical: false })).await.is_ok() {
         world.trace_event(format_args!("m{host} confirms a compaction at revision {revision}"));
         world.lock().reached.compactions += 1;
     }

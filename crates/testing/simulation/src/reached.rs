@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use stentor_checks::history::{Answer, ClientRequest};
+use stentor_checks::history::{ClientRequest, ClientResponse};
 use stentor_client::ErrorKind;
 use stentor_client::monitoring::{Counter, Metrics};
 
 use crate::run::Mode;
-use crate::watcher::{End, Item, Record};
+use crate::watcher::{End, Record};
 
 macro_rules! reached {
     ($($(#[doc = $doc:literal])* $name:ident),* $(,)?) => {
@@ -97,7 +97,7 @@ reached! {
     /// Backups that were restored on one member of a live cluster.
     lone_restores,
     /// Damaged members that returned while one lagged and the others were down.
-    ambushes,
+    damaged_beside_lagging,
     /// Damage that a member found at its start.
     damage_at_start,
     /// Damage that a running member found.
@@ -106,8 +106,8 @@ reached! {
     repairs,
     /// Members without data that `auto` has admitted with a floor.
     joins_with_auto,
-    rollbacks_without_witness,
-    rollbacks_with_witnesses,
+    rollbacks_without_survivors,
+    rollbacks_with_survivors,
     rollbacks_of_all,
     rollbacks_of_all_unnoticed,
     rollbacks_beside_empty_disks,
@@ -148,10 +148,10 @@ reached! {
     left_leaderless,
     torn_revisions,
     overflows,
-    notes,
+    progress_notifications,
     silent_streams,
     stale_events,
-    untrusted_notes,
+    untrusted_notifications,
     /// Streams abandoned on a connection that pings had found dead.
     half_open,
     compacted,
@@ -173,8 +173,8 @@ reached! {
     relay_copies_replaced,
     /// Watchers that needed events from the source of their relay.
     relay_source_watches,
-    /// Answers of relays that have only a prefix.
-    relay_prefix_answers,
+    /// Responses of relays that have only a prefix.
+    relay_prefix_responses,
     /// Serializable reads at a relay through which the program had written before.
     relay_reads_after_writes,
     /// Periods in which rows were visible without being replicated, after cancelled waits for the standby.
@@ -260,7 +260,7 @@ const WITHOUT_JOURNAL: [&str; 27] = [
     "older_parts",
     "foreign_parts",
     "lone_restores",
-    "ambushes",
+    "damaged_beside_lagging",
     "damage_at_start",
     "repairs",
     "restores",
@@ -272,7 +272,7 @@ const WITHOUT_JOURNAL: [&str; 27] = [
 
 /// Counters that may remain zero. Stentor never repeats events, and its progress notifications are in order. A
 /// fragmented revision is interrupted only in one of 400 runs, which is too rare to require.
-const MAY_BE_ZERO: [&str; 3] = ["stale_events", "untrusted_notes", "torn_revisions"];
+const MAY_BE_ZERO: [&str; 3] = ["stale_events", "untrusted_notifications", "torn_revisions"];
 
 /// Counters of all clients in a run. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -291,11 +291,11 @@ impl Metrics for ClientCounters {
 }
 
 impl Reached {
-    pub(crate) fn count_answer(&mut self, request: &ClientRequest, answer: &Answer) {
-        *match (request, answer) {
+    pub(crate) fn count_response(&mut self, request: &ClientRequest, response: &ClientResponse) {
+        *match (request, response) {
             (ClientRequest::Read { serializable: true, .. }, _) => &mut self.serializable_reads,
             (ClientRequest::Read { .. }, _) => &mut self.reads,
-            (_, Answer::Txn(Err(_))) => &mut self.refused_txns,
+            (_, ClientResponse::Txn(Err(_))) => &mut self.refused_txns,
             _ => &mut self.writes,
         } += 1;
     }
@@ -303,14 +303,6 @@ impl Reached {
     pub(crate) fn count(&mut self, record: &Record) {
         self.watches += 1;
         self.events += record.events() as u64;
-        for item in &record.items {
-            match item {
-                Item::HalfOpen => self.half_open += 1,
-                Item::ResumedBehind => self.resumes_behind += 1,
-                Item::LeftLeaderless => self.left_leaderless += 1,
-                Item::Events(_) | Item::Progress(_) => {}
-            }
-        }
         *match &record.end {
             None => &mut self.living,
             Some((End::Error { kind: ErrorKind::Compacted, .. }, _)) => &mut self.compacted,
@@ -325,10 +317,10 @@ impl Reached {
         self.resumes += client_counters.get(Counter::Resumes);
         self.torn_revisions += client_counters.get(Counter::TornRevisions);
         self.overflows += client_counters.get(Counter::Overflows);
-        self.notes += client_counters.get(Counter::Notes);
+        self.progress_notifications += client_counters.get(Counter::ProgressNotifications);
         self.silent_streams += client_counters.get(Counter::SilentStreams);
         self.stale_events += client_counters.get(Counter::StaleEvents);
-        self.untrusted_notes += client_counters.get(Counter::UntrustedNotes);
+        self.untrusted_notifications += client_counters.get(Counter::UntrustedNotifications);
     }
 
     /// Returns the counters that apply to a mode.

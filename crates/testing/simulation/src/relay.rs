@@ -12,7 +12,7 @@ use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_relay::requests::Requests;
 use stentor_relay::{CopyError, Source};
-use stentor_server::instance::Instance;
+use stentor_server::member::Member;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use turmoil::net::TcpStream;
@@ -78,18 +78,18 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
         }
     }
     let environment = member::environment(random.next(), clock_ms);
-    let server = Instance::new(disks.storage()?, &config, environment)?;
-    let has_copy = server.member.node.view().compacted().is_some();
-    let copy = stentor_relay::Relay::new(server.member.node.clone(), source, server.metrics.relay.clone());
+    let member = Member::new(disks.storage()?, &config, environment)?;
+    let has_copy = member.node.view().compacted().is_some();
+    let copy = stentor_relay::Relay::new(member.node.clone(), source, member.metrics.relay.clone());
     let requests = Requests::new(copy.clone());
-    let server = server.map(|member| member.with_requests(&requests));
-    let Instance { member, metrics, .. } = &server;
+    let member = member.with_requests(&requests);
+    let metrics = &member.metrics;
     world.trace_event(format_args!("m{number} starts at revision {}: {relay:?}", copy.revision()));
     world.lock().count_metrics(number, Some(metrics.clone()));
     let writing_back = member::write_back(&disks, random.fork());
     let serving = async {
         requests.ready().await;
-        server.serve_clients(Network::for_clients().await?);
+        member.serve_clients(Network::for_clients().await?);
         member.set_serving().await;
         world.lock().relay_is_ready(number, &member.node, has_copy, metrics.relay.lists.get());
         loop {
@@ -109,7 +109,7 @@ pub(crate) async fn run(world: &World, number: usize, relay: &Relay, mut random:
     };
     world.trace_event(format_args!("m{number} stops at revision {}: {failure:?}", copy.revision()));
     world.lock().hosts.get_mut(number).ok_or("no such host")?.node = Weak::new();
-    server.stop().await;
+    member.stop().await;
     match failure {
         Some(error) => world.lock().replace_copy(number, copy.revision(), error),
         None => Ok(()),

@@ -14,12 +14,13 @@ use stentor_checks::history::Pairs;
 use stentor_checks::perform::pairs;
 use stentor_checks::random::Random;
 use stentor_harness::in_process::Disks;
+use stentor_mvcc::Hashed;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::time::{sleep, timeout};
 use turmoil::Sim;
 
-use crate::calls::{Calls, answer};
+use crate::calls::{Calls, unary};
 use crate::run::{Outcome, step};
 use crate::world::{Host, Settings, World, WorldState};
 use crate::{ending, faults, harm, member};
@@ -80,8 +81,8 @@ pub(crate) fn run(seed: u64) -> Outcome {
         (0..run.random.between(1, 3)).try_for_each(|_| {
             run.random.shuffle(&mut run.hosts);
             match run.random.below(8) {
-                0..=1 => run.without_witness(),
-                2 => run.with_witnesses(),
+                0..=1 => run.without_survivors(),
+                2 => run.with_survivors(),
                 3 => run.of_all_unnoticed(),
                 4 => run.of_all(),
                 5 => run.beside_empty_disks(),
@@ -104,8 +105,8 @@ impl Run {
 
     /// A majority continues without some writes, often in a term that was used before. The members that have these
     /// writes return later, and must not serve them.
-    fn without_witness(&mut self) -> Result<(), String> {
-        self.world.lock().reached.rollbacks_without_witness += 1;
+    fn without_survivors(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollbacks_without_survivors += 1;
         let before = lineage(&self.world.lock());
         let leader = self.world.lock().leader();
         if !self.random.one_in(4) {
@@ -146,8 +147,8 @@ impl Run {
     }
 
     /// The members that lag know that the copy is outdated, if only from their logs. Nothing may be lost.
-    fn with_witnesses(&mut self) -> Result<(), String> {
-        self.world.lock().reached.rollbacks_with_witnesses += 1;
+    fn with_survivors(&mut self) -> Result<(), String> {
+        self.world.lock().reached.rollbacks_with_survivors += 1;
         let before = lineage(&self.world.lock());
         let (lagging, victim, keepers) = self.roles();
         let copy = self.copy(victim);
@@ -291,7 +292,7 @@ impl Run {
         let last = self.world.lock().members().map(|node| node.view().applied().index - 1).fold(last, u64::max);
         self.start(&[host])?;
         self.until("a member doesn't announce its log", |state, _| {
-            state.members().all(|node| node.view().members().get(id).is_some_and(|member| member.held_index > last))
+            state.members().all(|node| node.view().members().get(id).is_some_and(|member| member.durable_index > last))
         })
     }
 
@@ -299,7 +300,7 @@ impl Run {
     fn settle(&mut self) -> Result<(), String> {
         self.write(3)?;
         self.until("the members don't all serve the same data", |state, _| {
-            let hashes = state.members().map(|node| node.view().hash_history(0).ok().map(|hash| hash.hash));
+            let hashes = state.members().map(|node| node.view().hash(Hashed::History(None)).ok().map(|hash| hash.hash));
             ending::unconverged(state).is_empty() && hashes.collect::<BTreeSet<_>>().len() == 1
         })?;
         let mut state = self.world.lock();
@@ -416,7 +417,7 @@ async fn read(world: World, keys: Rc<RefCell<Keys>>, host: usize) -> turmoil::Re
     loop {
         sleep(READ_PAUSE).await;
         let before = keys.borrow().kept.clone();
-        if let Ok(found) = answer(KvClient::new(calls.to(host)?).range(all_keys())).await {
+        if let Ok(found) = unary(KvClient::new(calls.to(host)?).range(all_keys())).await {
             let mut state = world.lock();
             state.reached.rollback_reads += 1;
             if let Some(key) = missing(before.intersection(&keys.borrow().kept), &pairs(&found.kvs)?) {

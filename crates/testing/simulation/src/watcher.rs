@@ -4,10 +4,11 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use stentor_checks::keys::Keys;
 use stentor_checks::log::Pair;
 use stentor_checks::random::Random;
-use stentor_checks::watch::{Keys, PreviousPair, Selection, WatchBatch, WatchEvent};
-use stentor_checks::workload::{KEYS, Workload};
+use stentor_checks::watch::{PreviousPair, WatchBatch, WatchEvent};
+use stentor_checks::workload::{Start, WatchOptions, Workload};
 use stentor_client::request::WatchBuilder;
 use stentor_client::{
     Batch, Client, Endpoint, Error, ErrorKind, Interruption, KeyRange, Prev, Revision, Watch, WatchItem,
@@ -19,9 +20,12 @@ use crate::calls::Calls;
 use crate::world::{World, now};
 use crate::{leases, member, programs};
 
+/// A watch starts at most about this many revisions before the current one.
+const MAX_START_OFFSET: u64 = 30;
+
 fn range(keys: &Keys) -> KeyRange {
     match keys.clone() {
-        Keys::Key(key) => KeyRange::key(key),
+        Keys::One(key) => KeyRange::key(key),
         Keys::Prefix(prefix) => KeyRange::prefix(prefix),
         Keys::Segment(key) => KeyRange::segment(key),
         Keys::Interval(start, end) => KeyRange::interval(start, end),
@@ -29,84 +33,42 @@ fn range(keys: &Keys) -> KeyRange {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Start {
-    Now,
-    From(i64),
-    After(i64),
-}
-
-/// A watch request, and how its program reads the events.
-#[derive(Clone, Debug)]
-pub(crate) struct WatchOptions {
-    pub(crate) selection: Selection,
-    pub(crate) start: Start,
-    pub(crate) progress: bool,
-    pub(crate) fragment: bool,
-    pub(crate) buffer_bytes: Option<usize>,
+/// How a program reads the events of a watch.
+#[derive(Debug)]
+struct Reader {
+    buffer_bytes: Option<usize>,
     /// Maximum pause before each item.
-    pub(crate) slow: Option<Duration>,
-    /// The program ends the watch after this time; true to cancel it, false to drop it.
-    pub(crate) gives_up: Option<(Duration, bool)>,
+    slow: Option<Duration>,
+    /// The program ends the watch after this time; true to drop it, false to cancel it.
+    gives_up: Option<(Duration, bool)>,
 }
 
-impl WatchOptions {
-    fn draw(random: &mut Random, current: i64, compacted: i64) -> WatchOptions {
-        let pick =
-            |random: &mut Random| KEYS.get(random.below(KEYS.len() as u64) as usize).copied().unwrap_or_default();
-        let key = pick(random).to_owned();
-        let keys = match random.below(6) {
-            0 => Keys::Key(key),
-            1 => Keys::Prefix(key.get(..3).unwrap_or(&key).to_owned()),
-            2 | 3 => Keys::Segment(key),
-            4 => {
-                let other = pick(random).to_owned();
-                if key == other { Keys::All } else { Keys::Interval(key.clone().min(other.clone()), key.max(other)) }
-            }
-            _ => Keys::All,
-        };
-        let back = random.below(30) as i64;
-        let start = match random.below(5) {
-            0 | 1 => Start::Now,
-            // Only watchers that have missed nothing may start below the compacted revision.
-            2 => Start::From((current - back).max(compacted - back / 4).max(1)),
-            // Includes compacted and future revisions.
-            3 => Start::From((current + 20 - back * 2).max(1)),
-            _ => Start::After((current - back).max(compacted).max(1)),
-        };
-        WatchOptions {
-            selection: Selection {
-                keys,
-                prev_kv: random.one_in(2),
-                skip_puts: random.one_in(8),
-                skip_deletes: random.one_in(6),
-            },
-            start,
-            progress: random.one_in(2),
-            fragment: !random.one_in(4),
+impl Reader {
+    fn draw(random: &mut Random) -> Reader {
+        Reader {
             buffer_bytes: random.one_in(3).then(|| random.between(1, 4_000) as usize),
             slow: random.one_in(3).then(|| random.millis(100, 4_000)),
             gives_up: random.one_in(6).then(|| (random.millis(0, 20_000), random.one_in(2))),
         }
     }
 
-    fn builder(&self, client: &Client) -> Option<WatchBuilder> {
-        let mut builder = client.watch(range(&self.selection.keys)).notices().fragment(self.fragment);
-        builder = match self.start {
+    fn builder(&self, client: &Client, options: &WatchOptions) -> Option<WatchBuilder> {
+        let mut builder = client.watch(range(&options.selection.keys)).notices().fragment(options.fragment);
+        builder = match options.start {
             Start::Now => builder,
             Start::From(revision) => builder.from(Revision::new(revision)?),
             Start::After(revision) => builder.after(Revision::new(revision)?),
         };
-        if self.selection.prev_kv {
+        if options.selection.prev_kv {
             builder = builder.prev_kv();
         }
-        if self.selection.skip_puts {
+        if options.selection.skip_puts {
             builder = builder.skip_puts();
         }
-        if self.selection.skip_deletes {
+        if options.selection.skip_deletes {
             builder = builder.skip_deletes();
         }
-        if self.progress {
+        if options.progress {
             builder = builder.progress();
         }
         if let Some(bytes) = self.buffer_bytes {
@@ -147,12 +109,6 @@ fn pair(kv: &stentor_client::KeyValue) -> Pair {
 pub(crate) enum Item {
     Events(WatchBatch),
     Progress(i64),
-    /// The connection had been dead for as long as pings take to notice.
-    HalfOpen,
-    /// Resumed on a member that was behind the watch.
-    ResumedBehind,
-    /// Moved to another member because the previous one had no leader.
-    LeftLeaderless,
 }
 
 /// Reason for the end of a watch.
@@ -194,6 +150,20 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    pub(crate) fn new(name: String, options: WatchOptions, requested_at: Duration, requested_revision: i64) -> Record {
+        Record {
+            name,
+            options,
+            requested_at,
+            requested_revision,
+            created: None,
+            items: Vec::new(),
+            position: None,
+            leaderless: None,
+            end: None,
+        }
+    }
+
     pub(crate) fn events(&self) -> usize {
         self.items.iter().map(|item| if let Item::Events(batch) = item { batch.events.len() } else { 0 }).sum()
     }
@@ -239,38 +209,22 @@ pub(crate) async fn run(
 async fn follow(world: World, client: Client, number: usize, slot: usize, mut random: Random) {
     for run in 0.. {
         tokio::time::sleep(random.millis(0, 3_000)).await;
-        let (at, options) = {
+        let (at, options, reader) = {
             let mut state = world.lock();
             if state.closing {
                 return;
             }
-            let options = WatchOptions::draw(&mut random, state.log().revision, state.log().compacted());
+            let options = WatchOptions::draw(&mut random, state.log(), MAX_START_OFFSET);
+            let reader = Reader::draw(&mut random);
             let name = format!("c{number}.{slot}.{run}");
-            let requested_at = now();
-            state.trace_event(requested_at, format_args!("{name} requests {options:?}"));
-            let requested_revision = state.history.known;
-            let created = None;
-            let items = Vec::new();
-            let position = None;
-            let leaderless = None;
-            let end = None;
-            let record = Record {
-                name,
-                options: options.clone(),
-                requested_at,
-                requested_revision,
-                created,
-                items,
-                position,
-                leaderless,
-                end,
-            };
+            state.trace_event(now(), format_args!("{name} requests {options:?}, {reader:?}"));
+            let record = Record::new(name, options.clone(), now(), state.history.known);
             state.records.push(record);
-            (state.records.len() - 1, options)
+            (state.records.len() - 1, options, reader)
         };
-        let Some(builder) = options.builder(&client) else { return };
+        let Some(builder) = reader.builder(&client, &options) else { return };
         let end = match builder.await {
-            Ok(watch) => read_items(&world, number, at, &options, watch, &mut random).await,
+            Ok(watch) => read_items(&world, number, at, &reader, watch, &mut random).await,
             Err(error) => End::of(&error),
         };
         world.edit(at, |record| record.end = Some((end.clone(), now())));
@@ -283,7 +237,7 @@ async fn read_items(
     world: &World,
     number: usize,
     at: usize,
-    options: &WatchOptions,
+    reader: &Reader,
     mut watch: Watch,
     random: &mut Random,
 ) -> End {
@@ -294,11 +248,11 @@ async fn read_items(
         record.position = begun;
     });
     world.trace_watch(at, format_args!("is confirmed after {begun:?}"));
-    let gives_up = options.gives_up.map(|(after, _)| tokio::time::Instant::now() + after);
+    let gives_up = reader.gives_up.map(|(after, _)| tokio::time::Instant::now() + after);
     let control = watch.control();
     let mut given_up = false;
     loop {
-        if let Some(slow) = options.slow.filter(|_| !world.lock().closing) {
+        if let Some(slow) = reader.slow.filter(|_| !world.lock().closing) {
             tokio::time::sleep(random.millis(0, slow.as_millis() as u64)).await;
         }
         let enough = async {
@@ -311,7 +265,7 @@ async fn read_items(
             biased;
             () = enough => {
                 given_up = true;
-                if options.gives_up.is_some_and(|(_, drops)| drops) {
+                if reader.gives_up.is_some_and(|(_, drops)| drops) {
                     return End::GivenUp;
                 }
                 control.cancel();
@@ -331,18 +285,18 @@ async fn read_items(
 }
 
 fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
-    let item = match item {
+    match item {
         WatchItem::Events(batch) => {
             world.trace_watch(
                 at,
                 format_args!("receives {} events up to revision {}", batch.events().len(), batch.revision()),
             );
             world.lock().record_revision(batch.revision().get());
-            Item::Events(taken(&batch))
+            world.edit(at, |record| record.items.push(Item::Events(taken(&batch))));
         }
         WatchItem::Progress(revision) => {
             world.trace_watch(at, format_args!("receives progress up to revision {revision}"));
-            Item::Progress(revision.get())
+            world.edit(at, |record| record.items.push(Item::Progress(revision.get())));
         }
         WatchItem::Interrupted(Interruption::Broken { error, .. }) => {
             world.trace_watch(at, format_args!("is interrupted: {error:#}"));
@@ -350,37 +304,22 @@ fn record_item(world: &World, number: usize, at: usize, item: WatchItem) {
             if error.to_string().contains(EtcdError::NoLeader.text()) {
                 world.edit(at, |record| record.leaderless = Some(endpoint.clone()));
             }
-            if !world.lock().is_link_dead(number, &endpoint, now()) {
-                return;
-            }
-            Item::HalfOpen
+            let mut state = world.lock();
+            state.reached.half_open += u64::from(state.is_link_dead(number, &endpoint, now()));
         }
-        WatchItem::Interrupted(Interruption::Moved) => {
-            world.trace_watch(at, "is moved");
-            return;
-        }
-        WatchItem::Interrupted(_) => {
-            world.trace_watch(at, "is too slow");
-            return;
-        }
+        WatchItem::Interrupted(Interruption::Moved) => world.trace_watch(at, "is moved"),
+        WatchItem::Interrupted(_) => world.trace_watch(at, "is too slow"),
         WatchItem::Resumed { gap, endpoint } => {
             world.trace_watch(at, format_args!("resumes at {endpoint} after {} ms", gap.as_millis()));
             let endpoint = endpoint.to_string();
-            world.edit(at, |record| {
-                if record.leaderless.take().is_some_and(|left| left != endpoint) {
-                    record.items.push(Item::LeftLeaderless);
-                }
-            });
-            let state = world.lock();
-            let position = state.records.get(at).and_then(|record| record.position);
-            if position <= Some(state.applied_revision(&endpoint)) {
-                return;
-            }
-            Item::ResumedBehind
+            let state = &mut *world.lock();
+            let applied = state.applied_revision(&endpoint);
+            let record = &mut state.records[at];
+            state.reached.left_leaderless += u64::from(record.leaderless.take().is_some_and(|left| left != endpoint));
+            state.reached.resumes_behind += u64::from(record.position > Some(applied));
         }
-        _ => return,
-    };
-    world.edit(at, |record| record.items.push(item));
+        _ => {}
+    }
 }
 
 impl World {

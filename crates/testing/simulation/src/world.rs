@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use stentor_checks::history::{Answer, History};
+use stentor_checks::history::{ClientResponse, History};
 use stentor_checks::lineages::{Lineages, Origin};
 use stentor_checks::log::Log;
 use stentor_checks::random::Random;
 use stentor_harness::in_process::Disks;
 use stentor_node::{Damage, Node};
-use stentor_server::metrics::Metrics;
+use stentor_server::ops::metrics::Metrics;
 use tokio::sync::Notify;
 
 use crate::database::Database;
@@ -320,12 +320,12 @@ impl WorldState {
     }
 
     /// Records the response to a request.
-    pub(crate) fn record_response(&mut self, at: usize, revision: i64, answer: Answer) {
+    pub(crate) fn record_response(&mut self, at: usize, revision: i64, response: ClientResponse) {
         if self.is_stray(revision) {
             self.reached.stray_responses += 1;
-            self.history.record_stray_response(at, revision, answer);
+            self.history.record_stray_response(at, revision, response);
         } else {
-            self.history.record_response(at, revision, answer);
+            self.history.record_response(at, revision, response);
         }
     }
 

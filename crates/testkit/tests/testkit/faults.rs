@@ -55,19 +55,19 @@ async fn watches_survive_cuts_restarts_and_stops() -> Result {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_answers_apply_writes_but_hanging_servers_do_not() -> Result {
+async fn lost_responses_apply_writes_but_hanging_servers_do_not() -> Result {
     let server = TestServer::start().await?;
     let (client, mut events) = watching(&server).await?;
     for left in ["2", "1"] {
         server.put("a", "1").await?;
         assert_eq!(value(&mut events).await?, "1");
         if left == "2" {
-            server.lose_answers()
+            server.lose_responses()
         } else {
             server.hang()
         }
         let before = server.revision();
-        let error = client.put("a", "2").await.err().ok_or("it was answered")?;
+        let error = client.put("a", "2").await.err().ok_or("the put succeeded")?;
         assert_eq!(error.kind(), ErrorKind::Ambiguous);
         // New connections break too.
         server.cut();
@@ -134,9 +134,9 @@ async fn errors_of_starting_and_stopping_are_reported() -> Result {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_waits_for_answers_gives_up_only_after_a_ping() {
+async fn a_client_that_waits_for_responses_gives_up_only_after_a_ping() {
     let server = TestServer::start().await.unwrap();
-    let client = server.builder().wait_for_answers().connect().await.unwrap();
+    let client = server.builder().wait_for_responses().connect().await.unwrap();
     client.put("a", "1").await.unwrap();
     server.hang();
     let begun = tokio::time::Instant::now();

@@ -15,7 +15,7 @@ pub(crate) enum SpanKind {
     Interval,
 }
 
-/// Size in bytes above which a range counts towards [`HubOptions::range_bytes`](crate::HubOptions::range_bytes).
+/// Size in bytes above which a range counts towards [`HubOptions::range_bytes`](crate::engine::HubOptions::range_bytes).
 const LONG_BYTES: usize = 1 << 10;
 
 /// A non-empty range of keys.

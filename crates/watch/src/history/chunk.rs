@@ -384,18 +384,16 @@ pub(crate) fn weight(record: &Record) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use stentor_mvcc::Store;
-    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::KeyInterval;
-    use stentor_proto::etcdserverpb::PutRequest;
 
     use super::*;
+    use crate::tests::{empty_store, put_key};
 
     /// Returns a put of 1,000 bytes for each key, in a revision of its own.
     fn puts(keys: &[&'static str]) -> Vec<Record> {
-        let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+        let store = empty_store();
         for &key in keys {
-            store.put(PutRequest { key: key.into(), value: vec![0; 1_000].into(), ..Default::default() }).unwrap();
+            put_key(&store, key, 1_000);
         }
         let view = store.view();
         view.history(Revision::FIRST, view.revision()).unwrap().map(Result::unwrap).collect()

@@ -8,8 +8,8 @@ use stentor_mvcc::{ChangeId, Record};
 
 use super::chunk::Chunk;
 use super::failure::{ReadFailure, ensure_kept};
-use crate::HistoryView;
 use crate::collections::span::Span;
+use crate::engine::HistoryView;
 use crate::watcher::Options;
 
 /// The events that a response still has to send.

@@ -3,7 +3,7 @@
 use stentor_mvcc::Error;
 use stentor_proto::Revision;
 
-use crate::HistoryView;
+use crate::engine::HistoryView;
 use crate::integrity::InternalError;
 
 /// Reason for a failed read.

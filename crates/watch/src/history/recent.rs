@@ -55,7 +55,7 @@ impl Recent {
         let before = self.newest;
         // Revisions without changes are no gap.
         let first = if commit.is_replacement { first } else { first.min(before.next()) };
-        let is_whole = commit.left_out.is_empty() && commit.floor <= before.next();
+        let is_whole = commit.large_deletes.is_empty() && commit.floor <= before.next();
         let first = if is_whole { first } else { commit.revision.next() };
         let follows = if first == before.next() { Continuity::Directly } else { Continuity::AfterGap(before) };
         if follows != Continuity::Directly {

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use slab::Slab;
-use stentor_mvcc::{ChangeId, Commit, Extension, LeftOut, Observer, Record, Store};
+use stentor_mvcc::internal::LargeDeleteKeys;
+use stentor_mvcc::{ChangeId, Commit, Extension, Observer, Record, Store};
 use stentor_proto::Revision;
 
 use crate::collections::span::Span;
 use crate::counts::Totals;
+use crate::engine::{Canceled, ChangesRead, Gauges, History, OpenStream, SentEvents};
 use crate::history::chunk::{Builder, Chunk, PrevKv};
 use crate::history::chunk_cache::ChunkCache;
 use crate::history::prev_kv_cache::PrevKvCache;
@@ -22,7 +24,6 @@ use crate::hub::wake::{ScheduledWakes, WakeQueue};
 use crate::integrity::InternalError;
 use crate::stream::SharedStream;
 use crate::sync::{AtomicI64, AtomicRevision, Mutex, RwLock};
-use crate::{Canceled, ChangesRead, Gauges, History, OpenStream, Sent};
 
 /// Size in bytes above which a commit is delivered on its own instead of being merged with its neighbours.
 const LARGE_BYTES: usize = 32 << 10;
@@ -73,7 +74,7 @@ impl Default for HubOptions {
 
 /// The store's revisions, as last reported to the hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tip {
+pub struct StoreRevisions {
     /// The newest revision.
     pub revision: Revision,
     /// The compacted revision: history below it is gone. `None` if the store was never compacted.
@@ -115,13 +116,13 @@ impl Hub {
     pub fn new<E: Extension>(store: &Arc<Store<E>>, options: HubOptions) -> Arc<Hub> {
         // No commit may arrive before the hub knows its tip: it would take all earlier revisions for empty ones.
         store.observe_with(|view| {
-            let tip = Tip { revision: view.revision(), compacted: view.compacted() };
+            let tip = StoreRevisions { revision: view.revision(), compacted: view.compacted() };
             Hub::with_history(store.clone(), tip, options)
         })
     }
 
     /// Creates a hub over any history. The writer must report each commit through [`Observer`].
-    pub fn with_history(history: Arc<dyn History>, tip: Tip, options: HubOptions) -> Arc<Hub> {
+    pub fn with_history(history: Arc<dyn History>, tip: StoreRevisions, options: HubOptions) -> Arc<Hub> {
         let recent = Recent::after(tip.revision, options.recent_bytes, PrevKvCache::new(options.cache_bytes / 4));
         Arc::new(Hub {
             history,
@@ -143,8 +144,8 @@ impl Hub {
     }
 
     /// Returns the newest and the compacted revision.
-    pub fn tip(&self) -> Tip {
-        Tip { revision: self.revision(), compacted: Revision::new(self.compacted.load(Ordering::SeqCst)) }
+    pub fn revisions(&self) -> StoreRevisions {
+        StoreRevisions { revision: self.revision(), compacted: Revision::new(self.compacted.load(Ordering::SeqCst)) }
     }
 
     /// Returns the newest revision.
@@ -171,8 +172,8 @@ impl Hub {
     }
 
     /// Returns the events and bytes sent on all streams, including closed ones.
-    pub fn sent(&self) -> Sent {
-        Sent { events: self.totals.events.get(), bytes: self.totals.bytes.get() }
+    pub fn sent(&self) -> SentEvents {
+        SentEvents { events: self.totals.events.get(), bytes: self.totals.bytes.get() }
     }
 
     /// Returns the number of watchers cancelled, by reason.
@@ -243,8 +244,8 @@ impl Hub {
         }
     }
 
-    /// Lets all streams check their permissions again; see [`Authority`](crate::Authority). Call it after permissions
-    /// have changed.
+    /// Lets all streams check their permissions again; see [`Authority`](crate::engine::Authority). Call it after
+    /// permissions have changed.
     pub fn permissions_changed(&self) {
         for (_, stream) in self.streams.read().iter() {
             stream.inbox.alert();
@@ -416,10 +417,10 @@ impl Observer for Hub {
         if let Continuity::AfterGap(last) = follows {
             self.chunks.clear();
             let unix_ms = commit.records.first().map_or(0, |record| record.time_unix_ms);
-            // After a large delete, other streams have no need of its history.
+            // Match the keys of a large delete here, so that unrelated streams need not read its history.
             let mut concerned = Vec::new();
-            self.matching(commit.left_out.iter().flat_map(LeftOut::keys), &mut concerned);
-            let is_unknown = commit.left_out.is_empty() || commit.floor > last.next() || self.filter.is_damaged();
+            self.matching(commit.large_deletes.iter().flat_map(LargeDeleteKeys::keys), &mut concerned);
+            let is_unknown = commit.large_deletes.is_empty() || commit.floor > last.next() || self.filter.is_damaged();
             for stream in all().filter(|stream| is_unknown || concerned.binary_search(&stream.id).is_ok()) {
                 stream.inbox.notify_all(last.next(), commit.revision, unix_ms);
             }
@@ -436,7 +437,7 @@ impl Observer for Hub {
             all().for_each(|stream| stream.inbox.signal());
             self.wakes.add(all().map(|stream| stream.id).collect());
         } else {
-            // Waking waits for `answered`, so that it doesn't delay the responses to the writes.
+            // Waking waits for `responded`, so that it doesn't delay the responses to the writes.
             self.wakes.add(notified);
         }
         for stream in self.scheduled_wakes.take(commit.revision) {
@@ -446,7 +447,7 @@ impl Observer for Hub {
         }
     }
 
-    fn answered(&self) {
+    fn responded(&self) {
         let notified = self.wakes.release();
         if !notified.is_empty() {
             self.wake(&notified);
@@ -459,20 +460,16 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::task::{Context, Waker};
 
-    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::KeyInterval;
-    use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
+    use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
 
     use super::*;
-    use crate::{StreamOptions, WatchStream};
-
-    fn store() -> Arc<Store> {
-        Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap())
-    }
+    use crate::engine::{StreamOptions, WatchStream};
+    use crate::tests::{empty_store, put_key};
 
     #[test]
     fn streams_have_a_single_scheduled_wake_up() {
-        let store = store();
+        let store = empty_store();
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let ask = |stream: &mut WatchStream, start_revision| {
@@ -496,7 +493,7 @@ mod tests {
         let cx = &mut Context::from_waker(Waker::noop());
         let mut notes = Vec::new();
         for _ in 2..=7 {
-            store.put(PutRequest { key: "other".into(), ..Default::default() }).unwrap();
+            put_key(&store, "other", 0);
             while stream.poll_changed(cx).is_ready() {
                 notes.extend(std::iter::from_fn(|| stream.next_response()).filter(|response| !response.canceled));
             }
@@ -507,14 +504,12 @@ mod tests {
 
     #[test]
     fn cached_previous_values_have_a_memory_limit() {
-        let store = store();
+        let store = empty_store();
         let options = HubOptions { recent_bytes: 100_000, cache_bytes: 4 << 20, ..HubOptions::default() };
         let hub = Hub::new(&store, options.clone());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..50 {
-            store
-                .put(PutRequest { key: format!("k{n}").into(), value: vec![0; 100_000].into(), ..Default::default() })
-                .unwrap();
+            put_key(&store, &format!("k{n}"), 100_000);
         }
         let request =
             WatchCreateRequest { key: "k".into(), range_end: "l".into(), prev_kv: true, ..Default::default() };
@@ -531,7 +526,7 @@ mod tests {
 
     #[test]
     fn streams_are_notified_once_per_change() {
-        let store = store();
+        let store = empty_store();
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let mut create = |key: String, range_end: &'static str| {
@@ -554,7 +549,7 @@ mod tests {
 
     #[test]
     fn every_stream_is_notified_if_the_filter_is_damaged() {
-        let store = store();
+        let store = empty_store();
         let hub = Hub::new(&store, HubOptions::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
@@ -564,7 +559,7 @@ mod tests {
         let span = Span::of(&KeyInterval::key("k"));
         hub.filter.remove(id, &span).unwrap();
         let _ = catch_unwind(AssertUnwindSafe(|| hub.filter.remove(id, &span)));
-        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        put_key(&store, "k", 0);
         assert_eq!(stream.next_response().map(|response| response.events.len()), Some(1));
         hub.filter.add(id, &span);
     }

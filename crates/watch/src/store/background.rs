@@ -37,7 +37,7 @@ impl<M: Send + 'static> Worker<M> {
 impl<M> Drop for Worker<M> {
     fn drop(&mut self) {
         let _ = self.sender.send(None);
-        // A waker that runs its task in place can drop the store on this very thread.
+        // A waker that runs its task inline can drop the store on this very thread.
         if let Some(thread) = self.thread.take().filter(|thread| thread.thread().id() != thread::current().id()) {
             // A panic was reported already.
             let _ = thread.join();

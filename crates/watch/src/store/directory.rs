@@ -26,7 +26,7 @@ pub(crate) fn open(path: &Path) -> Result<RocksDbEngine> {
         return Err(Error::NotEmpty(path.into()));
     }
     RocksDbEngine::open(path, &Options::default()).map_err(|error| match error {
-        // Also if it is a server's: the engine looks at the lock first.
+        // A running server's store counts as in use too, because the engine checks the lock before the format.
         EngineError::Locked(_) => Error::InUse(path.into()),
         EngineError::NeedsLog(_) => Error::OfServer(path.into()),
         other => Error::storage(other),

@@ -12,7 +12,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[non_exhaustive]
 pub enum Error {
     /// The history that is needed was compacted. A watch that ends with this error has missed changes: start again with
-    /// [`list_then_watch`](crate::store::WatchableStore::list_then_watch).
+    /// [`list_then_watch`](crate::WatchableStore::list_then_watch).
     #[error("history before revision {compact_revision} has been compacted")]
     Compacted {
         /// The oldest revision that can be read or watched.

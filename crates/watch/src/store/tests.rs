@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_proto::kv::LeaseId;
 
-use crate::store::txn::{OpResult, delete, get, key, list, nested, put};
-use crate::store::{Error, KeyRange, Prev, Result, Revision, Watch, WatchEvent, WatchableStore};
+use crate::txn::{OpResult, delete, get, key, list, nested, put};
+use crate::{Error, KeyRange, Prev, Result, Revision, Watch, WatchEvent, WatchableStore};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -1,9 +1,9 @@
 //! Transactions: operations that are applied atomically, depending on conditions.
 //!
 //! ```
-//! use stentor_watch::store::txn::{delete, get, key, put};
+//! use stentor_watch::txn::{delete, get, key, put};
 //!
-//! # let store = stentor_watch::store::WatchableStore::in_memory()?;
+//! # let store = stentor_watch::WatchableStore::in_memory()?;
 //! let seen = store.put("/task/1", "waiting")?;
 //! // Moves the task, unless it has changed.
 //! let outcome = store
@@ -14,7 +14,7 @@
 //!     .or_else(get("/task/1"))
 //!     .commit()?;
 //! assert!(outcome.succeeded);
-//! # Ok::<(), stentor_watch::store::Error>(())
+//! # Ok::<(), stentor_watch::Error>(())
 //! ```
 
 use stentor_proto::etcdserverpb::TxnRequest;
@@ -36,7 +36,7 @@ pub struct Txn<'a> {
 }
 
 impl WatchableStore {
-    /// Begins a transaction; see the [module](crate::store::txn).
+    /// Begins a transaction; see the [module](crate::txn).
     pub fn txn(&self) -> Txn<'_> {
         Txn { store: self, body: nested() }
     }
@@ -63,7 +63,7 @@ impl Txn<'_> {
         Txn { body: self.body.or_else(step), ..self }
     }
 
-    /// Runs the transaction. All of its changes have one revision, and are [durable](crate::store#durability) when this returns.
+    /// Runs the transaction. All of its changes have one revision, and are [durable](WatchableStore#durability) when this returns.
     /// A condition that is not met is no error: see [`TxnOutcome::succeeded`].
     ///
     /// # Errors

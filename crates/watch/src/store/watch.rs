@@ -25,10 +25,10 @@ use stentor_proto::{EtcdError, Revision, mvccpb};
 use super::background::Worker;
 use super::watchable::to_wire;
 use super::{Error, Result};
+use crate::engine::{FillOutcome, Hub, HubOptions, Read, StreamError, StreamOptions, WatchStream};
 use crate::stream::OneResponse;
-use crate::{Hub, HubOptions, Next, Read, StreamError, StreamOptions, WatchStream};
 
-/// The changes of a range, in order and without gaps; see [`WatchableStore::watch`](crate::store::WatchableStore::watch).
+/// The changes of a range, in order and without gaps; see [`WatchableStore::watch`](crate::WatchableStore::watch).
 ///
 /// Use it as a [`Stream`], or call [`next`](Self::next) or [`blocking_next`](Self::blocking_next). Set the options before
 /// that. It doesn't keep the store open.
@@ -301,18 +301,18 @@ impl Live {
         while !self.is_reading {
             let tip = self.handles.hub.revision();
             let is_idle = match self.stream.fill(&mut self.response) {
-                Next::Read(read) => {
+                FillOutcome::Read(read) => {
                     self.is_reading = true;
                     self.handles.reader.send(Some((slot.clone(), read))).map_err(|_| Error::Closed)?;
                     false
                 }
-                Next::Broken(StreamError::IncompleteResponse) => {
+                FillOutcome::Broken(StreamError::IncompleteResponse) => {
                     Err(Error::of(&self.handles.store, EtcdError::Compacted))?
                 }
-                Next::Broken(error) => Err(Error::storage(error))?,
-                Next::More if !self.response.is_complete() => return Poll::Ready(Ok(Step::Yield)),
-                Next::Full | Next::More => false,
-                Next::Idle => true,
+                FillOutcome::Broken(error) => Err(Error::storage(error))?,
+                FillOutcome::More if !self.response.is_complete() => return Poll::Ready(Ok(Step::Yield)),
+                FillOutcome::Full | FillOutcome::More => false,
+                FillOutcome::Idle => true,
             };
             if self.response.is_complete() {
                 return Poll::Ready(decode(std::mem::take(&mut self.response)).map(Step::Events));

@@ -11,13 +11,13 @@ use stentor_proto::Revision;
 
 use crate::catch_up::{self, Phase, Way};
 use crate::collections::span::Span;
+use crate::engine::{Hub, Read, StoreRevisions};
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::{Excerpt, Remaining};
 use crate::history::outline::{Measurement, Outline};
 use crate::outbox::{EncodedEvent, EventRange};
 use crate::read::{Request, is_creation};
 use crate::watcher::{Watcher, WatcherKey};
-use crate::{Hub, Read, Tip};
 
 pub(super) struct Chunks {
     hub: Arc<Hub>,
@@ -35,7 +35,7 @@ pub(super) struct Chunks {
     pub(super) measurement: Option<Box<Measurement>>,
     /// The tip at which the last read found that history ends before the wanted revision: an older store has just
     /// replaced this one. The stream reads no further until the hub reports a new tip.
-    pub(super) exhausted_at: Option<Tip>,
+    pub(super) exhausted_at: Option<StoreRevisions>,
 }
 
 impl Chunks {

@@ -31,12 +31,12 @@ use super::watchers::Watchers;
 use super::{SharedStream, Stop};
 use crate::catch_up::{self, Way};
 use crate::collections::span::Span;
+use crate::engine::{FillOutcome, Hub, Outbox, ReadDone, StoreRevisions, StreamError, StreamOptions};
 use crate::history::failure::ReadFailure;
 use crate::integrity::InternalError;
 use crate::outbox::EventRange;
 use crate::read::Found;
 use crate::watcher::{Notification, Options, SyncState, Watcher, WatcherKey};
-use crate::{Hub, Next, Outbox, ReadDone, StreamError, StreamOptions, Tip};
 
 /// Maximum number of steps per call of [`Core::fill`]. Each step handles a watcher or a response. Bounds how long other
 /// tasks wait.
@@ -64,7 +64,7 @@ pub(crate) struct Core {
     encoder: Encoder,
     pub(super) output: Output,
     /// The hub's tip at the previous step.
-    tip: Tip,
+    tip: StoreRevisions,
     /// Result of the last report on unmatched events. Reset by the next delivery.
     pub(super) backlog: Option<Backlog>,
     pub(super) usage: Usage,
@@ -98,7 +98,12 @@ enum Work {
 }
 
 impl Core {
-    pub(super) fn new(hub: &Arc<Hub>, options: StreamOptions, tip: Tip, shared: &Weak<SharedStream>) -> Core {
+    pub(super) fn new(
+        hub: &Arc<Hub>,
+        options: StreamOptions,
+        tip: StoreRevisions,
+        shared: &Weak<SharedStream>,
+    ) -> Core {
         Core {
             hub: hub.clone(),
             permissions: options.authority.version(),
@@ -173,7 +178,7 @@ impl Core {
         let key = self.add(shared, Watcher::new(id, span, start, options));
         // Read this only after the watcher was registered: the stream is notified of every change above this revision.
         let announced = self.hub.announced();
-        let compacted = self.hub.tip().compacted;
+        let compacted = self.hub.revisions().compacted;
         self.output.reply(Reply::Created { id, revision: announced });
         let from = if start == Revision::ZERO { announced.next() } else { start };
         let floor = if start == Revision::ZERO { announced } else { start };
@@ -195,7 +200,7 @@ impl Core {
     /// notification below `floor`.
     fn start(&mut self, shared: &SharedStream, key: WatcherKey, from: Revision, floor: Revision, announced: Revision) {
         // A stream that no change has concerned has slept, so its matched revision may be old.
-        self.advance_matched(shared, self.hub.tip());
+        self.advance_matched(shared, self.hub.revisions());
         let matched = self.synced.matched();
         self.progress.set_floor(key, floor, from, matched);
         if from > announced || self.watchers.get(key).is_some_and(|watcher| watcher.options.exclude_everything()) {
@@ -320,7 +325,7 @@ impl Core {
 
     /// Schedules notifications for idle watchers after a compaction, since it may have removed the revision from which
     /// they would resume.
-    pub(super) fn observe_tip(&mut self, tip: Tip) {
+    pub(super) fn observe_tip(&mut self, tip: StoreRevisions) {
         if tip.compacted != self.tip.compacted {
             // Don't use the revision that the store has reached meanwhile: the stream may not be woken for it. The
             // compacted revision can become visible before the revision of its own commit.
@@ -346,20 +351,20 @@ impl Core {
 
     // Delivery.
 
-    pub(super) fn fill(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> Next {
+    pub(super) fn fill(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> FillOutcome {
         let next = match self.run(shared, out).and_then(|next| self.ensure_intact().map(|()| next)) {
             Ok(next) => next,
-            Err(Stop::Read(read)) => Next::Read(read),
+            Err(Stop::Read(read)) => FillOutcome::Read(read),
             Err(Stop::TooLarge(key)) => {
                 self.cancel_unreadable(shared, key, ReadFailure::Failed(TOO_LARGE.to_owned()));
-                Next::More
+                FillOutcome::More
             }
             Err(Stop::Failed(error)) => {
                 self.output.fail(error);
-                Next::Broken(error)
+                FillOutcome::Broken(error)
             }
         };
-        if !matches!(next, Next::Read(_)) {
+        if !matches!(next, FillOutcome::Read(_)) {
             self.release_history();
         }
         self.report_usage();
@@ -377,7 +382,7 @@ impl Core {
     }
 
     /// Sends responses until the outbox is full or there is nothing to do.
-    fn run(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> Result<Next, Stop> {
+    fn run(&mut self, shared: &SharedStream, out: &mut dyn Outbox) -> Result<FillOutcome, Stop> {
         let mut permitted_up_to = None;
         for _ in 0..MAX_STEPS {
             self.ensure_intact()?;
@@ -385,10 +390,10 @@ impl Core {
                 self.output.flush(self.encoder.events(), out);
             }
             if self.output.unsent_bytes() > 0 || out.room() == 0 {
-                return Ok(Next::Full);
+                return Ok(FillOutcome::Full);
             }
             if !self.output.is_between_responses() && self.chunks.is_reading {
-                return Ok(Next::Idle);
+                return Ok(FillOutcome::Idle);
             }
             if self.output.continue_large(&mut self.chunks, out)? {
                 continue;
@@ -401,7 +406,7 @@ impl Core {
             if let Some(error) = self.output.closing {
                 return Err(Stop::Failed(error));
             }
-            let tip = self.hub.tip();
+            let tip = self.hub.revisions();
             // This must come after reading the tip, so that the permissions are at least as new as the events.
             if permitted_up_to.replace(tip) != Some(tip) && self.enforce_permissions(shared) {
                 continue;
@@ -410,12 +415,12 @@ impl Core {
                 continue;
             }
             match self.enforce_source_permissions(shared, tip) {
-                Poll::Pending => return Ok(Next::Idle),
+                Poll::Pending => return Ok(FillOutcome::Idle),
                 Poll::Ready(Work::Done) => continue,
                 Poll::Ready(Work::Nothing) => {}
             }
             if self.chunks.is_reading || self.chunks.exhausted_at == Some(tip) {
-                return Ok(Next::Idle);
+                return Ok(FillOutcome::Idle);
             }
             self.observe_tip(tip);
             self.advance_matched(shared, tip);
@@ -426,10 +431,10 @@ impl Core {
             let local = self.deliver(shared, tip, out)?;
             // This comes last, so that its responses are sent before local events of a watcher that has caught up.
             if self.deliver_remote(shared, tip) == Work::Nothing && local == Work::Nothing {
-                return Ok(Next::Idle);
+                return Ok(FillOutcome::Idle);
             }
         }
-        Ok(Next::More)
+        Ok(FillOutcome::More)
     }
 
     /// Returns an error if the stream can't continue.
@@ -439,7 +444,7 @@ impl Core {
     }
 
     /// Lets the synced watchers or one unsynced watcher send events, in turns.
-    fn deliver(&mut self, shared: &SharedStream, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
+    fn deliver(&mut self, shared: &SharedStream, tip: StoreRevisions, out: &mut dyn Outbox) -> Result<Work, Stop> {
         self.backlog = None;
         if self.fairness.unsynced_first {
             match self.deliver_unsynced(shared, tip, out)? {
@@ -455,7 +460,7 @@ impl Core {
     }
 
     /// Advances the matched revision to just before the next change that may concern the synced watchers.
-    pub(super) fn advance_matched(&mut self, shared: &SharedStream, tip: Tip) {
+    pub(super) fn advance_matched(&mut self, shared: &SharedStream, tip: StoreRevisions) {
         if self.synced.is_delivered() {
             if self.watchers.len() == self.unsynced.len() {
                 // There are no synced watchers; unsynced ones read history themselves.
@@ -469,7 +474,12 @@ impl Core {
         }
     }
 
-    fn deliver_synced(&mut self, shared: &SharedStream, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
+    fn deliver_synced(
+        &mut self,
+        shared: &SharedStream,
+        tip: StoreRevisions,
+        out: &mut dyn Outbox,
+    ) -> Result<Work, Stop> {
         if self.synced.is_delivered() {
             if self.match_next(shared, tip)? == Work::Nothing {
                 return Ok(Work::Nothing);
@@ -494,7 +504,7 @@ impl Core {
     }
 
     /// Matches the next revisions against the synced watchers. Matching watchers become victims.
-    fn match_next(&mut self, shared: &SharedStream, tip: Tip) -> Result<Work, InternalError> {
+    fn match_next(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Result<Work, InternalError> {
         let Some((first, first_unix_ms)) = shared.inbox.first_since(tip.revision) else { return Ok(Work::Nothing) };
         let first = first.max(self.synced.matched().next());
         if first > tip.revision {
@@ -563,7 +573,7 @@ impl Core {
         }
         let bytes = selected.events.map_or(0, |events| events.bytes as u64);
         if selected.next <= to && selected.events.is_some() && self.others_have_no_events() {
-            // It needs more responses, for which the next events of the others shouldn't wait.
+            // This watcher needs more responses, which must not delay the next events of the others.
             self.fall_behind(key, selected.next, self.synced.behind_since_unix_ms())?;
             return Ok(bytes);
         }
@@ -615,7 +625,7 @@ impl Core {
     ) -> Result<(), InternalError> {
         let watcher = self.watchers.existing_mut(key)?;
         let from = from.max(watcher.from);
-        // Before the state changes. A batch that still counted this watcher would report it as lost.
+        // Do this before the state changes. A batch that still counted this watcher would report it as lost.
         if watcher.state == SyncState::Victim {
             self.synced.remove_victim()?;
         }
@@ -626,7 +636,12 @@ impl Core {
     }
 
     /// Sends a response to the next unsynced watcher.
-    fn deliver_unsynced(&mut self, shared: &SharedStream, tip: Tip, out: &mut dyn Outbox) -> Result<Work, Stop> {
+    fn deliver_unsynced(
+        &mut self,
+        shared: &SharedStream,
+        tip: StoreRevisions,
+        out: &mut dyn Outbox,
+    ) -> Result<Work, Stop> {
         let share = self.options.response_bytes.max(1) as u64;
         let key = match self.unsynced.next_turn(&self.watchers, tip.revision, share)? {
             Turn::Watcher(key) => key,

@@ -14,12 +14,12 @@ use super::chunks::Chunks;
 use super::large::LargeResponse;
 use super::output::Output;
 use crate::collections::span::Span;
+use crate::engine::{Outbox, StreamOptions};
 use crate::history::chunk::{Chunk, Events, PrevKv, Selection};
 use crate::integrity::InternalError;
 use crate::outbox::{EncodedEvent, EventRange, MAX_EVENTS_BYTES, PIECE_BYTES, append_head};
 use crate::read::Request;
 use crate::watcher::{Options, Watcher, WatcherKey};
-use crate::{Outbox, StreamOptions};
 
 /// The next events of a watcher.
 #[derive(Clone, Copy, Debug)]

@@ -7,12 +7,12 @@ use stentor_mvcc::ChangeId;
 
 use super::Stop;
 use super::chunks::Chunks;
+use crate::engine::{Outbox, StreamError};
 use crate::history::chunk::{Chunk, Events, PrevKv};
 use crate::history::excerpt::Remaining;
 use crate::outbox::{EncodedEvent, EventRange, FRAGMENT, PIECE_BYTES};
 use crate::read::Request;
 use crate::watcher::Watcher;
-use crate::{Outbox, StreamError};
 
 pub(super) struct LargeResponse {
     /// The header and the watch id of each message, encoded.

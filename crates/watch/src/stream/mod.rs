@@ -41,12 +41,12 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 use self::core::Core;
 pub use self::fan_out::FanOut;
 pub use self::report::{OpenStream, StreamReport, WatcherReport, WatcherState};
+use crate::engine::{Hub, Outbox, Read, ReadDone, SentEvents, Source};
 use crate::hub::filter::StreamId;
 use crate::hub::inbox::Inbox;
 use crate::integrity::InternalError;
 use crate::sync::Mutex;
 use crate::watcher::WatcherKey;
-use crate::{Hub, Outbox, Read, ReadDone, Sent, Source};
 
 /// Creates the response header for a revision.
 pub type HeaderFn = Arc<dyn Fn(Revision) -> ResponseHeader + Send + Sync>;
@@ -124,7 +124,7 @@ impl Default for StreamOptions {
 
 /// Next step for the caller, after a stream has filled an outbox.
 #[must_use = "it says what the stream waits for"]
-pub enum Next {
+pub enum FillOutcome {
     /// The outbox is full. Call [`WatchStream::fill`] again when it has room.
     Full,
     /// There is more to send. Yield to other tasks, then call [`WatchStream::fill`] again.
@@ -204,7 +204,7 @@ pub(crate) struct SharedStream {
 impl WatchStream {
     /// Opens a stream without watchers.
     pub fn open(hub: &Arc<Hub>, options: StreamOptions) -> WatchStream {
-        let tip = hub.tip();
+        let tip = hub.revisions();
         let shared = hub.open(|id, serial| {
             Arc::new_cyclic(|shared| {
                 let core = Mutex::new(Core::new(hub, options, tip, shared));
@@ -267,19 +267,19 @@ impl WatchStream {
     }
 
     /// Writes responses to the outbox until it is full or nothing is left to send.
-    pub fn fill(&mut self, out: &mut dyn Outbox) -> Next {
+    pub fn fill(&mut self, out: &mut dyn Outbox) -> FillOutcome {
         let mut core = self.shared.core.lock();
         let next = core.fill(&self.shared, out);
         self.awaits_permissions = core.awaits_permissions();
         next
     }
 
-    /// Accepts the result of a [`Next::Read`].
+    /// Accepts the result of a [`FillOutcome::Read`].
     pub fn read_done(&mut self, done: ReadDone) {
         self.shared.core.lock().read_done(&self.shared, done);
     }
 
-    /// Abandons a [`Next::Read`]. The next call of [`WatchStream::fill`] requests what is still needed.
+    /// Abandons a [`FillOutcome::Read`]. The next call of [`WatchStream::fill`] requests what is still needed.
     pub fn forget_read(&mut self) {
         self.shared.core.lock().forget_read();
     }
@@ -289,7 +289,7 @@ impl WatchStream {
         self.shared.core.lock().output.is_between_responses()
     }
 
-    /// Returns why the stream can't continue, once [`WatchStream::fill`] has returned [`Next::Broken`].
+    /// Returns why the stream can't continue, once [`WatchStream::fill`] has returned [`FillOutcome::Broken`].
     pub fn error(&self) -> Option<StreamError> {
         self.shared.core.lock().output.error()
     }
@@ -314,7 +314,7 @@ impl WatchStream {
     }
 
     /// Returns the events and bytes sent on this stream.
-    pub fn sent(&self) -> Sent {
+    pub fn sent(&self) -> SentEvents {
         self.shared.core.lock().usage.sent
     }
 
@@ -328,9 +328,9 @@ impl WatchStream {
                 return self.decode(&one);
             }
             match next {
-                Next::Read(read) => self.read_done(read.run()),
-                Next::Full | Next::More => {}
-                Next::Idle | Next::Broken(_) => return None,
+                FillOutcome::Read(read) => self.read_done(read.run()),
+                FillOutcome::Full | FillOutcome::More => {}
+                FillOutcome::Idle | FillOutcome::Broken(_) => return None,
             }
         }
     }
@@ -350,10 +350,10 @@ impl WatchStream {
                 return self.decode(&one);
             }
             match next {
-                Next::Read(read) => self.read_done(run(read).await.ok()?),
-                Next::Full | Next::More => {}
-                Next::Idle => self.changed().await,
-                Next::Broken(_) => return None,
+                FillOutcome::Read(read) => self.read_done(run(read).await.ok()?),
+                FillOutcome::Full | FillOutcome::More => {}
+                FillOutcome::Idle => self.changed().await,
+                FillOutcome::Broken(_) => return None,
             }
         }
     }
@@ -432,16 +432,13 @@ impl Outbox for OneResponse {
 mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    use stentor_mvcc::Store;
-    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-    use stentor_proto::etcdserverpb::PutRequest;
-
     use super::*;
+    use crate::tests::{empty_store, put_key};
     use crate::watcher::WatcherKey;
 
     #[test]
     fn streams_that_may_miss_events_end_with_an_error() {
-        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let store = empty_store();
         let hub = Hub::new(&store, Default::default());
         let watch = |start_revision| {
             let mut stream = WatchStream::open(&hub, StreamOptions::default());
@@ -450,7 +447,7 @@ mod tests {
             stream
         };
         let mut stream = watch(0);
-        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        put_key(&store, "k", 0);
         // Looks up a watcher that must exist and doesn't. The report panics in debug builds.
         let unknown = WatcherKey { slot: 7, generation: 0 };
         let core = &stream.shared.core;

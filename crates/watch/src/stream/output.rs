@@ -13,7 +13,7 @@ use super::Stop;
 use super::chunks::Chunks;
 use super::large::LargeResponse;
 use super::reply::Reply;
-use crate::{Outbox, StreamError};
+use crate::engine::{Outbox, StreamError};
 
 /// Maximum number of unsent replies. Beyond it the stream takes no further requests.
 const MAX_REPLIES: usize = 16;

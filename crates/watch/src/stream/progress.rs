@@ -183,17 +183,14 @@ fn mark_due(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use stentor_mvcc::Store;
-    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
 
-    use crate::hub::Tip;
-    use crate::{Hub, StreamOptions, WatchStream};
+    use crate::engine::{Hub, StreamOptions, WatchStream};
+    use crate::hub::StoreRevisions;
+    use crate::tests::{empty_store, put_key};
 
     /// Returns the revision of the notification that is sent when the store is at `tip`.
-    fn note_at(stream: &WatchStream, tip: Tip) -> Option<i64> {
+    fn note_at(stream: &WatchStream, tip: StoreRevisions) -> Option<i64> {
         let mut core = stream.shared.core.lock();
         core.observe_tip(tip);
         core.advance_matched(&stream.shared, tip);
@@ -203,29 +200,29 @@ mod tests {
     /// Regression test for etcd issue 20262: an idle watcher lost its position to a compaction.
     #[test]
     fn compaction_triggers_progress_notification_under_writes() {
-        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let store = empty_store();
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         let request = WatchCreateRequest { key: "quiet".into(), progress_notify: true, ..Default::default() };
         stream.create(request);
         assert!(stream.next_response().is_some_and(|response| response.created));
-        let put = || store.put(PutRequest { key: "other".into(), ..Default::default() }).unwrap();
+        let put = || put_key(&store, "other", 0);
         for _ in 0..2 {
-            (0..3).for_each(|_| drop(put()));
+            (0..3).for_each(|_| put());
             store.compact(hub.revision()).unwrap();
-            let tip = hub.tip();
+            let tip = hub.revisions();
             // The stream isn't notified of this write.
             put();
             // No notification below the compacted revision.
-            assert_eq!(note_at(&stream, Tip { revision: tip.revision.previous(), ..tip }), None);
+            assert_eq!(note_at(&stream, StoreRevisions { revision: tip.revision.previous(), ..tip }), None);
             assert_eq!(note_at(&stream, tip), Some(tip.revision.get()));
-            assert_eq!(note_at(&stream, hub.tip()), None);
+            assert_eq!(note_at(&stream, hub.revisions()), None);
         }
     }
 
     #[test]
     fn unsynced_watchers_get_their_progress_notification_once_synced() {
-        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let store = empty_store();
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for (key, progress_notify) in [("busy", true), ("other", false)] {

@@ -15,9 +15,9 @@ use stentor_proto::{EtcdError, KeyInterval, Revision};
 
 use super::SharedStream;
 use super::watchers::Watchers;
+use crate::engine::{PermissionCheck, Source, SourceItem, SourceWatch, StreamOptions};
 use crate::sync::Mutex;
 use crate::watcher::Watcher;
-use crate::{Feed, FeedItem, PermissionCheck, Source, StreamOptions};
 
 /// Upper bound for the bytes of a response without events, and for the bytes that an event adds beside its own.
 const HEAD_BYTES: usize = 64;
@@ -37,20 +37,20 @@ pub(super) struct Remote {
     void_below: Option<Revision>,
 }
 
-/// A watcher with its feed of events.
+/// A watcher with its watch at the source.
 pub(super) struct RemoteWatcher {
     pub(super) watcher: Watcher,
     /// True if the local store has its keys, so that it is remote only until it has caught up.
     pub(super) is_copied: bool,
     /// Lowest revision that a progress notification may report.
     floor: Revision,
-    /// True if the next progress of the feed is sent to the client.
+    /// True if the next progress from the source is sent to the client.
     pub(super) wants_progress: bool,
-    feed: Box<dyn Feed>,
+    source_watch: Box<dyn SourceWatch>,
     waker: Waker,
 }
 
-/// Ids of the watchers whose feeds may have an item.
+/// Ids of the watchers for which the source may have an item.
 struct Woken {
     ids: Mutex<BTreeSet<i64>>,
     stream: Weak<SharedStream>,
@@ -64,12 +64,12 @@ impl Wake for Woken {
     }
 }
 
-struct FeedWaker {
+struct RemoteWaker {
     id: i64,
     woken: Arc<Woken>,
 }
 
-impl Wake for FeedWaker {
+impl Wake for RemoteWaker {
     fn wake(self: Arc<Self>) {
         self.woken.ids.lock().insert(self.id);
         self.woken.wake_by_ref();
@@ -95,19 +95,20 @@ impl Remote {
     pub(super) fn add(&mut self, watcher: Watcher, floor: Revision) {
         let id = watcher.id;
         let is_copied = self.is_copied(&watcher.span.range());
-        let feed = self.source.watch(watcher.request());
-        let waker = Waker::from(Arc::new(FeedWaker { id, woken: self.woken.clone() }));
+        let source_watch = self.source.watch(watcher.request());
+        let waker = Waker::from(Arc::new(RemoteWaker { id, woken: self.woken.clone() }));
         self.woken.ids.lock().insert(id);
-        self.watchers.insert(id, RemoteWatcher { watcher, is_copied, floor, wants_progress: false, feed, waker });
+        self.watchers
+            .insert(id, RemoteWatcher { watcher, is_copied, floor, wants_progress: false, source_watch, waker });
     }
 
     pub(super) fn remove(&mut self, id: i64) -> Option<Watcher> {
         self.watchers.remove(&id).map(|remote| remote.watcher)
     }
 
-    /// Takes an item of the next feed that has one. If there is none, the stream is woken when there is.
-    pub(super) fn next_item(&mut self) -> Option<(&mut RemoteWatcher, FeedItem)> {
-        // A feed may wake itself while it is polled.
+    /// Takes an item of the next watcher that has one. If there is none, the stream is woken when there is.
+    pub(super) fn next_item(&mut self) -> Option<(&mut RemoteWatcher, SourceItem)> {
+        // A watch at the source may wake itself while it is polled.
         let woken = self.woken.ids.lock().len();
         for _ in 0..woken {
             let id = {
@@ -118,7 +119,7 @@ impl Remote {
             self.last = id;
             // The watcher may have been removed.
             let Some(remote) = self.watchers.get_mut(&id) else { continue };
-            if let Poll::Ready(item) = remote.feed.poll_next(&mut Context::from_waker(&remote.waker)) {
+            if let Poll::Ready(item) = remote.source_watch.poll_next(&mut Context::from_waker(&remote.waker)) {
                 self.woken.ids.lock().insert(id);
                 return Some((self.watchers.get_mut(&id)?, item));
             }
@@ -137,7 +138,7 @@ impl Remote {
         for (id, remote) in &mut self.watchers {
             if is_selected(&mut remote.watcher) {
                 remote.wants_progress = true;
-                remote.feed.request_progress();
+                remote.source_watch.request_progress();
                 let position = remote.watcher.from.previous();
                 reached.extend((position >= now.max(remote.floor)).then_some((*id, position)));
             }
@@ -163,9 +164,9 @@ impl Remote {
         loop {
             if let Some(check) = &mut self.check {
                 let waker = Waker::from(self.woken.clone());
-                let answer = ready!(check.as_mut().poll(&mut Context::from_waker(&waker)));
+                let checked = ready!(check.as_mut().poll(&mut Context::from_waker(&waker)));
                 self.check = None;
-                let Some(refused) = answer.map(HashMap::<_, _>::from_iter) else { return Poll::Ready(None) };
+                let Some(refused) = checked.map(HashMap::<_, _>::from_iter) else { return Poll::Ready(None) };
                 let ids: Vec<_> = all().filter_map(|w| Some((w.id, *refused.get(&w.span.range())?))).collect();
                 if !ids.is_empty() {
                     return Poll::Ready(Some(ids));

@@ -3,7 +3,7 @@
 use stentor_proto::etcdserverpb::WatchResponse;
 use stentor_proto::{EtcdError, Revision};
 
-use crate::HeaderFn;
+use crate::engine::HeaderFn;
 
 /// The watch id of responses that belong to no watcher.
 pub(super) const NO_WATCHER: i64 = -1;

@@ -12,9 +12,9 @@ use super::SharedStream;
 use super::core::Core;
 use super::watchers::Watchers;
 use crate::catch_up::Phase;
+use crate::engine::{Gauges, Hub};
 use crate::hub::inbox::Inbox;
 use crate::watcher::{SyncState, Watcher, WatcherKey};
-use crate::{Gauges, Hub};
 
 /// State of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl Gauges {
 pub struct StreamReport {
     /// Process-wide unique number.
     pub id: u64,
-    /// [`crate::StreamOptions::label`], which identifies the client.
+    /// [`crate::engine::StreamOptions::label`], which identifies the client.
     pub label: Option<Arc<str>>,
     /// Number of watchers.
     pub watchers: u64,
@@ -279,11 +279,12 @@ mod tests {
     use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
 
-    use crate::{Hub, HubOptions, StreamOptions, WatchStream};
+    use crate::engine::{Hub, HubOptions, StreamOptions, WatchStream};
+    use crate::tests::{empty_store, put_key};
 
     #[test]
     fn reporting_a_stalled_stream_visits_each_watcher_once() {
-        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let store = empty_store();
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..10_000 {
@@ -294,7 +295,7 @@ mod tests {
             stream.create(request);
         }
         for _ in 0..4_000 {
-            store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+            put_key(&store, "k", 0);
         }
         let visits = |stream: &WatchStream| std::mem::take(&mut stream.shared.core.lock().watchers.visits);
         assert_eq!(hub.gauges().victims, 5_000);
@@ -303,21 +304,21 @@ mod tests {
         assert_eq!(hub.gauges().victims, 5_000);
         assert_eq!(visits(&stream), 0);
         // Delivery counts the same watchers.
-        let answers_and_an_event = std::iter::from_fn(|| stream.next_response()).take(10_001);
-        assert_eq!(answers_and_an_event.filter(|response| response.created).count(), 10_000);
+        let confirmations_and_an_event = std::iter::from_fn(|| stream.next_response()).take(10_001);
+        assert_eq!(confirmations_and_an_event.filter(|response| response.created).count(), 10_000);
         assert_eq!(visits(&stream), 5_000);
     }
 
     #[test]
     fn a_stream_lags_until_its_last_watcher_has_the_event() {
-        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let store = empty_store();
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for _ in 0..2 {
             stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
             assert!(stream.next_response().unwrap().created);
         }
-        store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+        put_key(&store, "k", 0);
         let revision = store.view().revision();
 
         stream.next_response().unwrap();
@@ -348,7 +349,7 @@ mod tests {
 
     #[test]
     fn reporting_a_stalled_stream_costs_only_new_events() {
-        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let store = empty_store();
         let hub = Hub::new(&store, HubOptions { recent_bytes: 100_000, ..HubOptions::default() });
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for key in ["a", "b", "c"] {
@@ -358,7 +359,7 @@ mod tests {
         }
         assert_eq!(std::iter::from_fn(|| stream.next_response()).count(), 300);
         let put = |key: &'static str, times: usize| {
-            (0..times).for_each(|_| drop(store.put(PutRequest { key: key.into(), ..Default::default() }).unwrap()));
+            (0..times).for_each(|_| put_key(&store, key, 0));
         };
         let look = |stream: &WatchStream| {
             let held = hub.held_bytes();

@@ -2,14 +2,14 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::{Hub, Sent};
+use crate::engine::{Hub, SentEvents};
 
 /// Contribution of a stream to its hub's counters. [`Usage::close`] subtracts everything that ends with the stream.
 #[derive(Default)]
 pub(super) struct Usage {
-    pub(super) sent: Sent,
+    pub(super) sent: SentEvents,
     /// The part of `sent` that the hub's totals include.
-    reported: Sent,
+    reported: SentEvents,
     /// True if the stream is counted in `Hub::readers`.
     is_reader: bool,
     /// Total size of its watchers' long ranges.

@@ -386,20 +386,18 @@ fn hash_of_span(slots: &Slots, keyed: &RandomState, slot: u32) -> u64 {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::sync::Arc;
 
     use rand::rngs::SmallRng;
     use rand::{Rng, SeedableRng};
-    use stentor_mvcc::Store;
-    use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
     use stentor_proto::KeyInterval;
-    use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
+    use stentor_proto::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest};
 
     use super::super::slots::Slot;
     use super::*;
     use crate::collections::span::Span;
+    use crate::engine::{Hub, StreamOptions, WatchStream};
+    use crate::tests::{empty_store, put_key};
     use crate::watcher::Options;
-    use crate::{Hub, StreamOptions, WatchStream};
 
     fn options(filters: &[i32]) -> Options {
         Options::of(&WatchCreateRequest { filters: filters.into(), ..Default::default() })
@@ -507,7 +505,7 @@ mod tests {
 
     #[test]
     fn non_matching_watchers_cost_nothing_per_change() {
-        let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap());
+        let store = empty_store();
         let hub = Hub::new(&store, Default::default());
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
         for n in 0..4_000 {
@@ -532,7 +530,7 @@ mod tests {
             if is_delete {
                 store.delete_range(DeleteRangeRequest { key: "k".into(), ..Default::default() }).unwrap();
             } else {
-                store.put(PutRequest { key: "k".into(), ..Default::default() }).unwrap();
+                put_key(&store, "k", 0);
             }
             let events: usize =
                 std::iter::from_fn(|| stream.next_response()).map(|response| response.events.len()).sum();

@@ -3,7 +3,7 @@
 use std::sync::Barrier;
 
 use stentor_proto::etcdserverpb::WatchCreateRequest;
-use stentor_watch::{ChangesRead, HubOptions, StreamOptions, WatchStream};
+use stentor_watch::engine::{ChangesRead, HubOptions, StreamOptions, WatchStream};
 
 use crate::model::Write;
 use crate::requests::{from, key, range};

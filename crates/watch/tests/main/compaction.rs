@@ -1,7 +1,7 @@
 //! Watchers that compaction overtakes continue unless they have missed a change.
 
 use stentor_proto::Revision;
-use stentor_watch::{ChangesRead, CompactedStart, HubOptions, StreamOptions};
+use stentor_watch::engine::{ChangesRead, CompactedStart, HubOptions, StreamOptions};
 
 use crate::model::Write;
 use crate::requests::{from, key, range};
@@ -109,7 +109,7 @@ fn no_watcher_continues_across_a_break_in_history() {
     let bump = run.store.write(|group| {
         group.copy_changes(&[], bumped)?;
         group.break_history(bumped);
-        group.compact(bumped.get())
+        group.compact(bumped)
     });
     bump.unwrap();
     run.create(client, from(99, key("quiet")));

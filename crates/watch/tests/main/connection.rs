@@ -2,7 +2,7 @@
 
 use prost::Message;
 use stentor_proto::etcdserverpb::WatchResponse;
-use stentor_watch::Outbox;
+use stentor_watch::engine::Outbox;
 
 #[derive(Default)]
 pub(crate) struct Connection {

@@ -10,7 +10,7 @@ use stentor_checks::ledger::revision_of;
 use stentor_mvcc::Store;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::{EtcdError, KeyInterval};
-use stentor_watch::{Authority, HubOptions, Next, StreamError, StreamOptions};
+use stentor_watch::engine::{Authority, FillOutcome, HubOptions, StreamError, StreamOptions};
 
 use crate::connection::Connection;
 use crate::requests::{from, key, range};
@@ -177,11 +177,14 @@ fn start_below_the_compacted_revision_creates_and_cancels() {
     assert!(canceled.canceled && !canceled.created);
     assert_eq!((canceled.watch_id, canceled.compact_revision, canceled.cancel_reason.as_str()), (0, 3, ""));
     assert_eq!(header_of(&canceled), 0);
-    // The first request to cancel it is answered, as in etcd. The id is not reused.
+    // The first request to cancel it is confirmed, as in etcd. The id is not reused.
     run.clients[0].stream.cancel(0);
     run.clients[0].stream.cancel(0);
-    let answer = run.response(0).unwrap();
-    assert_eq!((answer.watch_id, answer.canceled, answer.compact_revision, header_of(&answer)), (0, true, 0, 4));
+    let confirmation = run.response(0).unwrap();
+    assert_eq!(
+        (confirmation.watch_id, confirmation.canceled, confirmation.compact_revision, header_of(&confirmation)),
+        (0, true, 0, 4)
+    );
     assert_created(&ask(&mut run, key("a")), 1, 4);
     assert!(run.response(0).is_none());
 }
@@ -387,7 +390,7 @@ fn a_stream_ends_without_a_cancellation_if_its_client_must_log_in_again() {
             stream.create(from(-1, key("b")));
         }
         let mut connection = Connection::default();
-        assert!(matches!(stream.fill(connection.open()), Next::Broken(StreamError::Credentials)));
+        assert!(matches!(stream.fill(connection.open()), FillOutcome::Broken(StreamError::Credentials)));
         assert_eq!(connection.take(), None);
     }
 }

@@ -11,7 +11,9 @@ use stentor_mvcc::{ChangeId, Commit, Error, Observer as _, Record};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_watch::{History, HistoryView, Hub, Next, Outbox, StreamOptions, Tip, WatchStream};
+use stentor_watch::engine::{
+    FillOutcome, History, HistoryView, Hub, Outbox, StoreRevisions, StreamOptions, WatchStream,
+};
 
 use crate::model::Write;
 use crate::requests::{from, key, range};
@@ -69,7 +71,7 @@ fn watchers_of_the_same_key_get_previous_values_only_if_they_asked() {
     run.put("a", "new");
     let mut out = Unlimited::default();
     let next = run.clients[client].stream.fill(&mut out);
-    assert!(matches!(next, Next::Idle));
+    assert!(matches!(next, FillOutcome::Idle));
     let mut responses: Vec<_> = out.0.iter().map(|bytes| WatchResponse::decode(&bytes[..]).unwrap()).collect();
     responses.sort_by_key(|r| r.watch_id);
     let received: Vec<bool> = responses.iter().map(|r| r.events[0].prev_kv.is_some()).collect();
@@ -242,7 +244,7 @@ fn a_replay_does_not_wait_for_a_long_backlog() {
 }
 
 #[test]
-fn progress_requests_are_answered_once_all_watchers_are_synced() {
+fn progress_requests_are_served_once_all_watchers_are_synced() {
     let mut run = Run::forgetful();
     let client = run.client();
     run.clients[client].stream.request_progress();
@@ -274,7 +276,7 @@ fn progress_requests_wait_for_future_starts() {
 }
 
 #[test]
-fn progress_requests_are_answered_during_writes() {
+fn progress_requests_are_served_during_writes() {
     let mut run = Run::plain();
     let client = run.client();
     run.create(client, key("a"));
@@ -283,7 +285,7 @@ fn progress_requests_are_answered_during_writes() {
     run.clients[client].stream.request_progress();
     let mut responses = Vec::new();
     while responses.last().is_none_or(|r: &WatchResponse| r.watch_id != -1) {
-        assert!(responses.len() < 10, "no answer");
+        assert!(responses.len() < 10, "no progress notification");
         responses.extend(run.response(client));
         run.put("a", "more");
     }
@@ -436,7 +438,7 @@ impl HistoryView for Unreadable {
 
 #[test]
 fn unreadable_history_cancels_with_the_reason() {
-    let tip = Tip { revision: Revision::new(9).unwrap(), compacted: None };
+    let tip = StoreRevisions { revision: Revision::new(9).unwrap(), compacted: None };
     let hub = Hub::with_history(Arc::new(Unreadable), tip, Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(from(3, key("a")));
@@ -450,7 +452,7 @@ fn unreadable_history_cancels_with_the_reason() {
 
 #[test]
 fn unreadable_history_cancels_only_the_watchers_that_need_it() {
-    let tip = |revision| Tip { revision: Revision::new(revision).unwrap(), compacted: None };
+    let tip = |revision| StoreRevisions { revision: Revision::new(revision).unwrap(), compacted: None };
     let hub = Hub::with_history(Arc::new(Unreadable), tip(9), Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
@@ -465,7 +467,7 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
         compacted: None,
         floor: Revision::ZERO,
         is_replacement: true,
-        left_out: Vec::new(),
+        large_deletes: Vec::new(),
     });
     let canceled: Vec<(i64, String)> =
         std::iter::from_fn(|| stream.next_response()).map(|r| (r.watch_id, r.cancel_reason)).collect();
@@ -476,7 +478,7 @@ fn unreadable_history_cancels_only_the_watchers_that_need_it() {
 
 #[test]
 fn unreadable_history_is_not_read_again_without_need() {
-    let tip = |revision| Tip { revision: Revision::new(revision).unwrap(), compacted: None };
+    let tip = |revision| StoreRevisions { revision: Revision::new(revision).unwrap(), compacted: None };
     let hub = Hub::with_history(Arc::new(Unreadable), tip(9), Default::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(key("a"));
@@ -487,7 +489,7 @@ fn unreadable_history_is_not_read_again_without_need() {
         compacted: None,
         floor: Revision::ZERO,
         is_replacement: true,
-        left_out: Vec::new(),
+        large_deletes: Vec::new(),
     });
     assert!(stream.next_response().is_some_and(|r| r.canceled));
     assert!(stream.next_response().is_none() && stream.is_empty());

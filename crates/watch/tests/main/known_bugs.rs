@@ -1,7 +1,7 @@
 //! Regression tests for known bugs of etcd's watch, named by issue number.
 
 use stentor_proto::etcdserverpb::WatchCreateRequest;
-use stentor_watch::HubOptions;
+use stentor_watch::engine::HubOptions;
 
 use crate::requests::{from, key, range};
 use crate::run::{Run, header_of};

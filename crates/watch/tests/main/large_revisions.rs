@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::{Options, Store};
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use stentor_watch::{Hub, HubOptions, StreamOptions, WatchStream};
+use stentor_watch::engine::{Hub, HubOptions, StreamOptions, WatchStream};
 
 use crate::model::{Write, txn_of};
 use crate::requests::{from, key, range};
@@ -13,11 +13,21 @@ use crate::requests::{from, key, range};
 const KEYS: usize = 5_000;
 const MEMORY_BYTES: usize = 50_000;
 
-/// Returns the responses with events for a transaction that deletes all keys in three runs, and the memory of the hub.
-fn responses(options: Options, hub_options: HubOptions) -> (Vec<WatchResponse>, u64) {
-    let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap());
+fn little_memory() -> Options {
+    Options { tombstone_bytes: MEMORY_BYTES, ..Options::default() }
+}
+
+/// Returns a store with all keys, put in one revision.
+fn filled_store(options: Options) -> Arc<Store> {
+    let store = Store::open(MemoryEngine::default(), options).unwrap();
     let puts: Vec<_> = (0..KEYS).map(|n| Write::Put(format!("k{n:04}"), n.to_string())).collect();
     store.write(|group| group.txn(&txn_of(&puts))).unwrap();
+    Arc::new(store)
+}
+
+/// Returns the responses with events for a transaction that deletes all keys in three runs, and the memory of the hub.
+fn responses(options: Options, hub_options: HubOptions) -> (Vec<WatchResponse>, u64) {
+    let store = filled_store(options);
     let hub = Hub::new(&store, hub_options);
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     let watches = [
@@ -48,19 +58,15 @@ fn watchers_get_the_same_events_from_little_memory() {
     let (expected, _) = responses(Options::default(), HubOptions::default());
     let counts: Vec<_> = expected.iter().map(|response| response.events.len()).collect();
     assert_eq!(counts, [KEYS, 2_020, 1, 1, 1, 1, 1].repeat(2));
-    let options = Options { tombstone_bytes: MEMORY_BYTES, ..Options::default() };
     let hub_options = HubOptions { cache_bytes: MEMORY_BYTES, chunk_bytes: 10_000, ..HubOptions::default() };
-    let (found, held_bytes) = responses(options, hub_options);
+    let (found, held_bytes) = responses(little_memory(), hub_options);
     assert!(found == expected);
     assert!(held_bytes < MEMORY_BYTES as u64, "{held_bytes} bytes");
 }
 
 #[test]
 fn compacting_a_large_delete_cancels_only_the_watchers_that_missed_it() {
-    let options = Options { tombstone_bytes: MEMORY_BYTES, ..Options::default() };
-    let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap());
-    let puts: Vec<_> = (0..KEYS).map(|n| Write::Put(format!("k{n:04}"), String::new())).collect();
-    store.write(|group| group.txn(&txn_of(&puts))).unwrap();
+    let store = filled_store(little_memory());
     let hub = Hub::new(&store, HubOptions::default());
     let [mut other, mut concerned] = ["other", "k2345"].map(|watched| {
         let mut stream = WatchStream::open(&hub, StreamOptions::default());
@@ -78,10 +84,7 @@ fn compacting_a_large_delete_cancels_only_the_watchers_that_missed_it() {
 
 #[test]
 fn a_compaction_during_the_delivery_of_a_large_delete_cancels_nobody() {
-    let options = Options { tombstone_bytes: MEMORY_BYTES, ..Options::default() };
-    let store = Arc::new(Store::open(MemoryEngine::open(&Disk::new()).unwrap(), options).unwrap());
-    let puts: Vec<_> = (0..KEYS).map(|n| Write::Put(format!("k{n:04}"), String::new())).collect();
-    store.write(|group| group.txn(&txn_of(&puts))).unwrap();
+    let store = filled_store(little_memory());
     let hub = Hub::new(&store, HubOptions::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     for watched in ["k0001", "k0002", "k0003", "idle"] {

@@ -6,7 +6,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use stentor_harness::settings;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
-use stentor_watch::{HubOptions, StreamOptions};
+use stentor_watch::engine::{HubOptions, StreamOptions};
 
 use crate::model::Write;
 use crate::run::{Reached, Run};

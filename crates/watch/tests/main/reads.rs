@@ -11,8 +11,8 @@ use stentor_mvcc::{ChangeId, Error, Record, Store, View};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, WatchCreateRequest};
 use stentor_proto::mvccpb::KeyValue;
-use stentor_watch::{
-    FanOut, History, HistoryView, Hub, HubOptions, Next, StreamError, StreamOptions, Tip, WatchStream,
+use stentor_watch::engine::{
+    FanOut, FillOutcome, History, HistoryView, Hub, HubOptions, StoreRevisions, StreamError, StreamOptions, WatchStream,
 };
 
 use crate::connection::Connection;
@@ -87,11 +87,11 @@ fn take_all(stream: &mut WatchStream, room: usize) -> usize {
         let next = stream.fill(connection.open());
         events += connection.take().map_or(0, |response| response.events.len());
         match next {
-            Next::Full | Next::More => {}
-            Next::Read(read) => stream.read_done(read.run()),
-            Next::Idle if !connection.has_moved() => break,
-            Next::Idle => {}
-            Next::Broken(error) => panic!("{error}"),
+            FillOutcome::Full | FillOutcome::More => {}
+            FillOutcome::Read(read) => stream.read_done(read.run()),
+            FillOutcome::Idle if !connection.has_moved() => break,
+            FillOutcome::Idle => {}
+            FillOutcome::Broken(error) => panic!("{error}"),
         }
     }
     events
@@ -105,7 +105,7 @@ fn changes_read(revisions: usize) -> usize {
     for n in 0..revisions {
         store.put(PutRequest { key: format!("k{}", n % WATCHERS).into(), ..PutRequest::default() }).unwrap();
     }
-    let tip = Tip { revision: store.view().revision(), compacted: None };
+    let tip = StoreRevisions { revision: store.view().revision(), compacted: None };
     let changes = Arc::new(AtomicUsize::new(0));
     // Small chunks, so that many reads are needed.
     let options = HubOptions { chunk_bytes: 10_000, ..HubOptions::default() };
@@ -143,7 +143,11 @@ fn revisions_larger_than_memory_are_read_a_few_times() {
         let changes = Arc::new(AtomicUsize::new(0));
         let history = Counted::new(store.clone(), &changes);
         let options = HubOptions { recent_bytes: 0, cache_bytes, ..HubOptions::default() };
-        let hub = Hub::with_history(Arc::new(history), Tip { revision: deletion.next(), compacted: None }, options);
+        let hub = Hub::with_history(
+            Arc::new(history),
+            StoreRevisions { revision: deletion.next(), compacted: None },
+            options,
+        );
         let mut streams: Vec<_> = (0..3)
             .map(|_| {
                 let options = StreamOptions { fragment_bytes: 100_000, ..StreamOptions::default() };
@@ -167,7 +171,7 @@ fn after_deletion(keys: usize, history: impl FnOnce(Arc<Store>) -> Arc<dyn Histo
     store.txn(txn_of(&[Write::Delete("k".into(), "l".into())])).unwrap();
     let revision = store.view().revision();
     let options = HubOptions { cache_bytes: 100_000, chunk_bytes: 100_000, ..HubOptions::default() };
-    (Hub::with_history(history(store), Tip { revision, compacted: None }, options), revision.get())
+    (Hub::with_history(history(store), StoreRevisions { revision, compacted: None }, options), revision.get())
 }
 
 #[test]
@@ -192,7 +196,7 @@ fn pair_reads(watchers: usize, replace: fn(String) -> Write) -> Vec<usize> {
     (0..REPLACED).for_each(|n| drop(store.txn(txn_of(&[Write::Put(name(n), format!("{:1000}", name(n)))])).unwrap()));
     let first = store.view().revision().next().get();
     (0..REPLACED).rev().for_each(|n| drop(store.txn(txn_of(&[replace(name(n))])).unwrap()));
-    let tip = Tip { revision: store.view().revision(), compacted: None };
+    let tip = StoreRevisions { revision: store.view().revision(), compacted: None };
     let history = Arc::new(Counted::new(store, &Arc::default()));
     let hub = Hub::with_history(history.clone(), tip, HubOptions::default());
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
@@ -259,7 +263,7 @@ fn a_read_error_that_may_pass_cancels_no_watcher() {
     let mut stream = WatchStream::open(&hub, StreamOptions::default());
     stream.create(WatchCreateRequest { prev_kv: true, ..from(deletion, range("k", "l")) });
     assert!(std::iter::from_fn(|| stream.next_response()).all(|response| !response.canceled));
-    assert!(matches!(stream.fill(Connection::default().open()), Next::Broken(StreamError::Storage)));
+    assert!(matches!(stream.fill(Connection::default().open()), FillOutcome::Broken(StreamError::Storage)));
 }
 
 #[test]
@@ -282,7 +286,7 @@ fn late_streams_share_their_previous_pairs() {
     for n in 0..2 * KEYS {
         store.put(PutRequest { key: format!("k{}", n % KEYS).into(), ..PutRequest::default() }).unwrap();
     }
-    let tip = Tip { revision: store.view().revision(), compacted: None };
+    let tip = StoreRevisions { revision: store.view().revision(), compacted: None };
     let history = Arc::new(Counted::new(store, &Arc::default()));
     let hub = Hub::with_history(history.clone(), tip, HubOptions::default());
     // Each stream starts before the previous one, so that it needs a chunk of its own.
@@ -350,7 +354,7 @@ fn only_the_first_stream_reads_the_pairs_of_a_large_delete_twice() {
             .unwrap();
     }
     store.delete_range(DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false }).unwrap();
-    let tip = Tip { revision: store.view().revision(), compacted: None };
+    let tip = StoreRevisions { revision: store.view().revision(), compacted: None };
     let history = Arc::new(Counted::new(store, &Arc::default()));
     // The cache holds the deletes, but only a small part of their pairs.
     let hub = Hub::with_history(history.clone(), tip, HubOptions { cache_bytes: 1 << 20, ..HubOptions::default() });

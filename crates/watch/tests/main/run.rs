@@ -5,10 +5,11 @@ use std::sync::Arc;
 use stentor_checks::ledger::{Ledger, NOBODY, Seen};
 use stentor_checks::log::Log;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::internal::ResponseGuard;
 use stentor_mvcc::{Group, Options, Store};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use stentor_watch::{Hub, HubOptions, Next, Read, StreamOptions, WatchStream};
+use stentor_watch::engine::{FillOutcome, Hub, HubOptions, Read, StreamOptions, WatchStream};
 
 use crate::connection::Connection;
 use crate::model::{self, Write, txn_of};
@@ -108,17 +109,17 @@ impl Run {
     }
 
     pub(crate) fn write(&mut self, writes: &[Write]) {
-        let answer = self.store.txn(txn_of(writes)).unwrap();
+        let response = self.store.txn(txn_of(writes)).unwrap();
         model::apply(&mut self.log, writes);
-        assert_eq!(answer.header.unwrap().revision, self.log.revision, "the model is wrong: {writes:?}");
+        assert_eq!(response.header.unwrap().revision, self.log.revision, "the model is wrong: {writes:?}");
     }
 
     /// Applies several transactions as a single commit, as happens under load.
     pub(crate) fn write_group(&mut self, group: &[Vec<Write>]) {
         let commit = |commit: &mut Group<'_>| group.iter().try_for_each(|writes| commit.txn(&txn_of(writes)).map(drop));
-        let answering = self.store.answer_guard();
+        let responding = ResponseGuard::new(&self.store);
         self.store.write(commit).unwrap();
-        drop(answering);
+        drop(responding);
         group.iter().for_each(|writes| model::apply(&mut self.log, writes));
         assert_eq!(self.store.view().revision().get(), self.log.revision, "the model is wrong: {group:?}");
     }
@@ -168,13 +169,13 @@ impl Run {
             self.receive(client, &response);
         }
         match next {
-            Next::Full | Next::More => {}
-            Next::Idle => return got,
-            Next::Read(read) => {
+            FillOutcome::Full | FillOutcome::More => {}
+            FillOutcome::Idle => return got,
+            FillOutcome::Read(read) => {
                 self.reached.reads += 1;
                 self.clients[client].read = Some(read);
             }
-            Next::Broken(_) => {
+            FillOutcome::Broken(_) => {
                 self.reached.broken += 1;
                 self.break_stream(client);
             }

@@ -7,7 +7,7 @@ use prost::Message;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::{KeyInterval, Revision};
-use stentor_watch::{Feed, FeedItem, HubOptions, PermissionCheck, Source, StreamOptions};
+use stentor_watch::engine::{HubOptions, PermissionCheck, Source, SourceItem, SourceWatch, StreamOptions};
 
 use crate::requests::{from, key};
 use crate::run::Run;
@@ -21,7 +21,7 @@ impl Source for OneEvent {
         range.start().starts_with(b"copied/")
     }
 
-    fn watch(&self, _: WatchCreateRequest) -> Box<dyn Feed> {
+    fn watch(&self, _: WatchCreateRequest) -> Box<dyn SourceWatch> {
         Box::new(self.clone())
     }
 
@@ -38,9 +38,9 @@ impl Source for OneEvent {
     }
 }
 
-impl Feed for OneEvent {
-    fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<FeedItem> {
-        self.0.take().map_or(Poll::Pending, |event| Poll::Ready(FeedItem::Events(vec![event])))
+impl SourceWatch for OneEvent {
+    fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<SourceItem> {
+        self.0.take().map_or(Poll::Pending, |event| Poll::Ready(SourceItem::Events(vec![event])))
     }
 
     fn request_progress(&mut self) {}

@@ -16,12 +16,7 @@ use crate::failure::{Exit, Failure, Result, io_text};
 use crate::go;
 use crate::moment::date;
 use crate::print::show;
-
-/// File names, which match a Kubernetes TLS secret.
-pub(crate) const CA_CERTIFICATE: &str = "ca.crt";
-const CA_KEY: &str = "ca.key";
-pub(crate) const CERTIFICATE: &str = "tls.crt";
-pub(crate) const KEY: &str = "tls.key";
+use crate::tls::{CA_CERTIFICATE, CA_KEY, CERTIFICATE, KEY};
 
 const CA_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 const VALIDITY: Duration = Duration::from_secs(730 * 86_400);
@@ -252,19 +247,6 @@ fn first_subjects(members: &[String], clients: &[String]) -> Result<Subjects> {
         subjects.insert(name.clone(), Subject::client(name)?);
     }
     Ok(subjects)
-}
-
-/// Explains the mistake of giving `--cert-dir` the directory of the CA instead of one below it.
-pub(crate) fn refuse_directory_of_ca(dir: &Path) -> Result<()> {
-    if dir.join(CA_KEY).exists() && !dir.join(CERTIFICATE).exists() {
-        let example = dir.join("root");
-        return Err(Failure::args(format!(
-            "--cert-dir: {} is the directory of the CA. Name that of a user, such as {}",
-            dir.display(),
-            example.display()
-        )));
-    }
-    Ok(())
 }
 
 /// Returns when the first certificate in a file expires, or `None` if it can't be read.

@@ -6,6 +6,7 @@ use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::X509Certificate;
 
 use super::*;
+use crate::tls::refuse_directory_of_ca;
 
 const DAY: i64 = 86_400;
 const START: i64 = 1_800_000_000;

@@ -14,13 +14,13 @@ pub(super) async fn resident_bytes(authority: &str) -> Result<u64, String> {
         let mut stream = TcpStream::connect(authority).await?;
         let request = format!("GET /metrics HTTP/1.0\r\nHost: {authority}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(LIMIT).read_to_end(&mut answer).await?;
-        std::io::Result::Ok(answer)
+        let mut response = Vec::new();
+        stream.take(LIMIT).read_to_end(&mut response).await?;
+        std::io::Result::Ok(response)
     };
-    let answer = tokio::time::timeout(TIMEOUT, fetch).await.map_err(|_| "timed out")?;
-    let answer = answer.map_err(|e| e.to_string())?;
-    find(&String::from_utf8_lossy(&answer)).ok_or_else(|| "the server has no such metric".to_owned())
+    let response = tokio::time::timeout(TIMEOUT, fetch).await.map_err(|_| "timed out")?;
+    let response = response.map_err(|e| e.to_string())?;
+    find(&String::from_utf8_lossy(&response)).ok_or_else(|| "the server has no such metric".to_owned())
 }
 
 fn find(metrics: &str) -> Option<u64> {

@@ -55,23 +55,23 @@ impl Report {
         if !passed {
             out += &self.errors_text();
         }
-        let mut verdict = |good: bool, pass: String, fail: String| {
+        let mut criterion = |good: bool, pass: String, fail: String| {
             passed &= good;
             let _ = if good { writeln!(out, "PASS: {pass}") } else { writeln!(out, "FAIL: {fail}") };
         };
         // Round the value, because the last write ends slightly before or after the test.
         let writes = reached.round();
-        verdict(
+        criterion(
             reached >= f64::from(rate) * MIN_RATE_FRACTION,
             format!("Throughput is {writes} writes/s"),
             format!("Throughput too low: {writes} writes/s"),
         );
-        verdict(
+        criterion(
             slowest <= MAX_WRITE_SECONDS,
             format!("Slowest request took {slowest:.6}s"),
             format!("Slowest request took too long: {slowest:.6}s"),
         );
-        verdict(
+        criterion(
             spread <= MAX_DEVIATION_SECONDS,
             format!("Stddev is {spread:.6}s"),
             format!("Stddev too high: {spread:.6}s"),

@@ -1,4 +1,4 @@
-//! Judges what the members have reported. No advice may cost data or the majority, even if it is followed blindly.
+//! Evaluates what the members have reported. No advice may cost data or the majority, even if it is followed blindly.
 
 use stentor_proto::EtcdError;
 use stentor_proto::introspectionpb::DiagnosticsResponse;
@@ -104,14 +104,14 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
         // A member that refuses this client may well be healthy.
         let refusals = [EtcdError::PermissionDenied, EtcdError::UserEmpty, EtcdError::AuthFailed];
         let is_refusal = |why: &&String| refusals.iter().any(|refusal| why.contains(refusal.text()));
-        if let Some(refusal) = server.illness.as_ref().filter(is_refusal) {
+        if let Some(refusal) = server.health_error.as_ref().filter(is_refusal) {
             found.unknown(server, refusal);
-        } else if let Some(illness) = &server.illness {
+        } else if let Some(health_error) = &server.health_error {
             let advice = if server.is_relay {
                 "Run doctor at its source, which `stentorctl relay status` names. If that is healthy, read the relay's log."
-            } else if illness.contains("CORRUPT") {
+            } else if health_error.contains("CORRUPT") {
                 "Read the members' logs to find the cause. Don't disarm this alarm before you know it."
-            } else if illness.contains("NOSPACE") {
+            } else if health_error.contains("NOSPACE") {
                 "Free space as the check of the quota says. The alarm then clears by itself."
             } else if cluster.has_journal() {
                 JOURNAL_ADVICE
@@ -119,7 +119,7 @@ fn health(cluster: &Cluster, found: &mut Findings) -> String {
                 "Check that it runs and can be reached, and read its log. If data is lost, see docs/guides/recovery.md.\n\
                  Don't stop other members or delete a data directory meanwhile."
             };
-            found.problem(server, illness, advice);
+            found.problem(server, health_error, advice);
         }
         for folder in server.diagnostics.iter().flat_map(|report| &report.lost_writes) {
             let advice = "Members went back to older copies of their data. Keep this folder: it may be the only copy.\n\
@@ -254,7 +254,7 @@ fn backups(cluster: &Cluster, found: &mut Findings) -> String {
         }
     }
     let summary = newest.map(|age| format!("the newest snapshot is {} old", span(age)));
-    // A member that didn't answer may be the one with the snapshots.
+    // A member that didn't respond may be the one with the snapshots.
     if !is_covered && found.0.is_empty() && cluster.members.is_some() {
         let message =
             summary.as_deref().unwrap_or("no snapshots are scheduled, and none was saved since the members started");
@@ -347,7 +347,7 @@ fn clock(cluster: &Cluster, found: &mut Findings) -> String {
                 format!("its clock is {} {side} that of {other}", span(certain.try_into().unwrap_or(u64::MAX)));
             found.problem(server, message, advice);
         } else if most - least > (2 * limit).into() {
-            found.unknown(server, "the answers were too slow to compare clocks");
+            found.unknown(server, "the responses were too slow to compare clocks");
         }
     };
     for &(server, least, most) in clocks.iter().filter(|(server, ..)| !std::ptr::eq(*server, median)) {

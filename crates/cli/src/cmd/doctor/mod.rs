@@ -1,4 +1,5 @@
-//! `doctor`: checks a running cluster for what hurts later. `survey` asks the members, and `checks` judges the answers.
+//! `doctor`: checks a running cluster for what hurts later. `survey` asks the members, and `checks` evaluates the
+//! responses.
 
 mod checks;
 pub(crate) mod status;

@@ -14,7 +14,7 @@ use crate::{escape, json};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Finds the members through the endpoints, and asks each of them. The exit status is 1 if one is unhealthy or doesn't \
-answer. `endpoint status` has more figures, and `doctor` checks for what will cause trouble later.")]
+respond. `endpoint status` has more figures, and `doctor` checks for what will cause trouble later.")]
 pub(crate) struct Args {
     /// Accepted without effect, since `endpoint status` needs it
     #[arg(long, hide = true)]
@@ -43,7 +43,7 @@ impl Args {
         }
         match servers.iter().filter(|server| server.problem.is_some()).count() {
             0 => Ok(()),
-            ill => Err(Failure::error(format!("not healthy: {ill}; `doctor` says what to do"))),
+            unhealthy => Err(Failure::error(format!("not healthy: {unhealthy}; `doctor` says what to do"))),
         }
     }
 }
@@ -54,7 +54,7 @@ struct Overview<'a> {
     has_all_members: bool,
 }
 
-/// What is shown of a server. Its role and figures are unknown if it doesn't answer.
+/// The line for one server. Its role and figures are unknown if it doesn't respond.
 #[derive(Serialize)]
 struct Row<'a> {
     name: &'a str,
@@ -79,7 +79,7 @@ impl Row<'_> {
             revision: status.map(|status| status.header.unwrap_or_default().revision),
             used_bytes: status.map(|status| status.db_size),
             quota_bytes: status.map(|status| status.db_size_quota),
-            problem: server.illness.as_ref().or(server.status.as_ref().err()).map(|why| why.trim_end()),
+            problem: server.health_error.as_ref().or(server.status.as_ref().err()).map(|why| why.trim_end()),
         }
     }
 

@@ -41,7 +41,7 @@ impl Cluster {
 pub(super) struct Server {
     pub(super) name: String,
     /// The reason if it is unhealthy.
-    pub(super) illness: Option<String>,
+    pub(super) health_error: Option<String>,
     pub(super) is_relay: bool,
     /// The member's status, or why it is unknown.
     pub(super) status: Result<StatusResponse, String>,
@@ -59,7 +59,7 @@ impl Server {
         let unknown = "not reached".to_owned();
         Server {
             name: name.to_owned(),
-            illness: Some(why),
+            health_error: Some(why),
             is_relay: false,
             status: Err(unknown.clone()),
             diagnostics: Err(unknown),
@@ -69,7 +69,7 @@ impl Server {
         }
     }
 
-    /// Returns the ids of its cluster and of itself, if it is a member that has answered.
+    /// Returns the ids of its cluster and of itself, if it is a member that has responded.
     fn ids(&self) -> Option<(u64, u64)> {
         let header = self.status.as_ref().ok().filter(|_| !self.is_relay)?.header?;
         Some((header.cluster_id, header.member_id))
@@ -79,7 +79,8 @@ impl Server {
 pub(super) async fn survey(session: &Session) -> Cluster {
     let mut given = join_all(session.endpoints.iter().map(|endpoint| examine(session, endpoint))).await;
     // A healthy member has the current list.
-    let listing = given.iter().filter(|server| server.members.is_some()).min_by_key(|server| server.illness.is_some());
+    let listing =
+        given.iter().filter(|server| server.members.is_some()).min_by_key(|server| server.health_error.is_some());
     let cluster_id = listing.and_then(Server::ids).map(|(cluster, _)| cluster);
     let members = listing.and_then(|server| server.members.clone());
     let mut servers = Vec::new();
@@ -91,8 +92,8 @@ pub(super) async fn survey(session: &Session) -> Cluster {
         out_of_reach = hidden.into_iter().map(|member| health::member_name(member.id, &member.name)).collect();
         servers = join_all(reachable.into_iter().map(|member| find(session, &given, cluster_id, member))).await;
         given.retain(|server| !members.iter().any(|member| stands_for(server, cluster_id, member)));
-        for stranger in given.iter_mut().filter(|server| server.ids().is_some()) {
-            stranger.illness = Some("it is not a member of the same cluster as the other endpoints".to_owned());
+        for foreign in given.iter_mut().filter(|server| server.ids().is_some()) {
+            foreign.health_error = Some("it is not a member of the same cluster as the other endpoints".to_owned());
         }
     }
     servers.extend(given);
@@ -119,7 +120,8 @@ fn address(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
 }
 
-/// Examines a member at the first address at which it answers. A given endpoint is preferred, since it may be a tunnel.
+/// Examines a member at the first address at which it responds. A given endpoint is preferred, since it may be a
+/// tunnel.
 async fn find(session: &Session, given: &[Server], cluster_id: u64, member: &Member) -> Server {
     let name = health::member_name(member.id, &member.name);
     let ids = Some((cluster_id, member.id));
@@ -133,7 +135,7 @@ async fn find(session: &Session, given: &[Server], cluster_id: u64, member: &Mem
     match tried.into_iter().min_by_key(|server| server.ids() != ids) {
         None => Server::unreachable(&name, "it was added, but has never started".to_owned()),
         Some(other) if other.status.is_ok() && other.ids() != ids => {
-            Server::unreachable(&name, format!("another server answers at its client URL {}", other.name))
+            Server::unreachable(&name, format!("another server responds at its client URL {}", other.name))
         }
         Some(server) => Server { name, ..server },
     }
@@ -153,7 +155,7 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
         let before = unix_ms(SystemTime::now());
         (client.call(DiagnosticsRequest {}).await, (before, unix_ms(SystemTime::now())))
     };
-    let ((diagnostics, asked_unix_ms), status, relay, list, details, (_, illness)) = tokio::join!(
+    let ((diagnostics, asked_unix_ms), status, relay, list, details, (_, health_error)) = tokio::join!(
         timed,
         client.call(StatusRequest {}),
         client.call(relaypb::StatusRequest {}),
@@ -171,10 +173,10 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
             Err(error) => diagnostics = Err(reason(error)),
         }
     }
-    let illness = match &status {
+    let health_error = match &status {
         // A learner refuses the probe.
         Ok(status) if status.is_learner => Some(status.errors.join(", ")).filter(|errors| !errors.is_empty()),
-        _ => illness,
+        _ => health_error,
     };
     let members = list.ok().filter(|_| !is_relay && status.is_ok()).map(|list| list.members);
     let own = details.ok().and_then(|all| {
@@ -182,7 +184,16 @@ async fn ask(client: &Client, endpoint: &str) -> Server {
         all.members.into_iter().find(|member| member.id == id)?.details
     });
     let free_bytes = own.filter(|own| !is_relay && own.disk_bytes > 0).map(|own| own.disk_free_bytes);
-    Server { name: endpoint.to_owned(), illness, is_relay, status, diagnostics, free_bytes, asked_unix_ms, members }
+    Server {
+        name: endpoint.to_owned(),
+        health_error,
+        is_relay,
+        status,
+        diagnostics,
+        free_bytes,
+        asked_unix_ms,
+        members,
+    }
 }
 
 fn reason(error: Error) -> String {

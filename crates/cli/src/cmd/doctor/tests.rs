@@ -24,7 +24,7 @@ fn sound() -> Cluster {
         ..Default::default()
     };
     let server = |name: &str| Server {
-        illness: None,
+        health_error: None,
         status: Ok(StatusResponse { db_size: 790, db_size_quota: 1_000, ..Default::default() }),
         diagnostics: Ok(diagnostics.clone()),
         asked_unix_ms: (NOW - 10, NOW + 10),
@@ -138,7 +138,7 @@ fn a_check_that_misses_a_member_doesnt_pass() {
     let found = findings(&cluster);
     assert_eq!((found[0].as_str(), found.len()), ("problem health c: down", 8), "only the voters are known: {found:?}");
     assert!(found[1..].iter().all(|line| line.starts_with("unknown")), "{found:?}");
-    cluster.servers[2].illness = Some(stentor_proto::EtcdError::PermissionDenied.to_string());
+    cluster.servers[2].health_error = Some(stentor_proto::EtcdError::PermissionDenied.to_string());
     assert!(findings(&cluster)[0].starts_with("unknown health c"));
     let unlisted = findings(&Cluster { members: None, ..sound() });
     assert_eq!(unlisted.iter().filter(|line| line.starts_with("unknown")).count(), 9, "{unlisted:?}");

@@ -26,8 +26,8 @@ fn directory(entries: &[Entry], commit: u64) -> tempfile::TempDir {
     directory
 }
 
-fn reading(directory: &Path) -> Reading {
-    Reading::of(Arc::new(SystemDisk::read_only(directory.join(LOG), directory))).unwrap().unwrap()
+fn reading(directory: &Path) -> ReadOnlyLog {
+    ReadOnlyLog::open(Arc::new(SystemDisk::read_only(directory.join(LOG), directory))).unwrap().unwrap()
 }
 
 fn lines(directory: &Path) -> Vec<Json> {
@@ -183,6 +183,6 @@ fn directories_without_data_are_refused() {
     fs::create_dir(directory.path().join(STORE)).unwrap();
     File::create(directory.path().join(STORE).join(LOCK)).unwrap();
     let dump = Dump { data_dir: directory.path().to_owned(), wal_dir: None };
-    let error = dump.run().unwrap_err().message.unwrap();
+    let error = Command::Dump(dump).run().unwrap_err().message.unwrap();
     assert!(error.contains("there is no log"), "{error}");
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 
 use stentor_cli::snapshot::Format;
-use stentor_mvcc::snapshot::Uncached;
+use stentor_mvcc::internal::Uncached;
 
 use super::file::{Input, Partial, check, failed};
 use crate::failure::{Failure, Result};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use stentor_cli::snapshot::{MAGIC, SnapshotError, Summary, summarize};
-use stentor_mvcc::snapshot::Uncached;
+use stentor_mvcc::internal::Uncached;
 use stentor_proto::durable;
 use stentor_state::etcd_snapshot::EtcdSnapshot;
 use tempfile::TempPath;

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use stentor_cli::snapshot::Format as SnapshotFormat;
 
 use self::file::{Input, check, open_etcd};
-use super::lease_holder::Interrupts;
 use crate::failure::{Exit, Failure, Result};
+use crate::interrupts::Interrupts;
 use crate::print::{Format, show};
 use crate::session::Session;
 

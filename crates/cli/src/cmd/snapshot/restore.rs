@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 use stentor_cli::snapshot::Format;
-use stentor_mvcc::snapshot::Uncached;
+use stentor_mvcc::internal::Uncached;
 use stentor_proto::durable;
 use stentor_proto::placeholder;
 use stentor_proto::snapshot::{MEMBER_FILE, RESTORE_NOTE, encode_restore};

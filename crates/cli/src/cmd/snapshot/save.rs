@@ -8,14 +8,14 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use sha2::{Digest as _, Sha256};
 use stentor_client::raw::{Error, Responses};
-use stentor_mvcc::snapshot::Uncached;
+use stentor_mvcc::internal::Uncached;
 use stentor_proto::etcdserverpb::SnapshotResponse;
 use tokio::sync::mpsc;
 
 use super::file::{Partial, STANDARD, failed};
 use super::{kine, stopped, unless_interrupted};
-use crate::cmd::lease_holder::Interrupts;
 use crate::failure::{Exit, Failure, Result, io_text};
+use crate::interrupts::Interrupts;
 use crate::print::show;
 use crate::progress::bytes_bar;
 use crate::session::Session;

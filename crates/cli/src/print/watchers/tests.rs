@@ -146,7 +146,7 @@ fn a_cluster_shows_members_and_what_is_missing() {
     let mut response = response();
     let member =
         |id, name: &str, error: &str| CoveredMember { id, name: name.into(), error: error.into(), truncated: false };
-    let members = vec![member(0, "a", ""), member(1, "b", ""), member(2, "c", "no answer")];
+    let members = vec![member(0, "a", ""), member(1, "b", ""), member(2, "c", "no response")];
     response.coverage = Some(Coverage { members, is_relay: false });
     // Both members have a stream 12.
     response.watchers.truncate(2);
@@ -159,7 +159,7 @@ fn a_cluster_shows_members_and_what_is_missing() {
         "a           12  10.0.0.7:51034  kube-apiserver",
         "b           12  10.0.0.9:40112  tonic",
         "Watchers that are not listed: 1.",
-        "The watchers of member c are missing: no answer.",
+        "The watchers of member c are missing: no response.",
     ];
     assert!(lines.len() == 5 && lines.iter().zip(starts).all(|(line, start)| line.starts_with(start)), "{text}");
 }
@@ -171,7 +171,7 @@ fn the_summary_does_not_speak_for_a_missing_member() {
         let coverage = Some(Coverage { members, is_relay: false });
         summary(&WatchersResponse { coverage, ..WatchersResponse::default() })
     };
-    let partial = line(vec![member(""), member(""), member("no answer")]);
+    let partial = line(vec![member(""), member(""), member("no response")]);
     assert!(partial.contains("; only 2 of 3 members: streams 0;"), "{partial}");
     assert!(partial.contains("; none behind there, unknown elsewhere;"), "{partial}");
     let whole = line(vec![member(""), member("")]);

@@ -1,6 +1,6 @@
-//! Notices each part of an answer, to tell a slow call from a silent one.
+//! Notices each part of a response, to tell a slow call from a silent one.
 //!
-//! Data on the connection is no such sign: a proxy answers pings itself, and sends each call to another member.
+//! Data on the connection is no such sign: a proxy responds to pings itself, and sends each call to another member.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};

@@ -93,7 +93,7 @@ pub const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 pub const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
 
 const TIMED_OUT: &str = "connection timed out";
-const SILENT: &str = "the server accepts connections, but does not answer";
+const SILENT: &str = "the server accepts connections, but does not respond";
 
 /// An open connection. It reopens itself when it is used after a disconnect.
 #[derive(Clone, Debug)]

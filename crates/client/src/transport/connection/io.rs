@@ -25,7 +25,7 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
-const CLOSED: &str = "the server closed the connection without an answer";
+const CLOSED: &str = "the server closed the connection without a response";
 
 /// State kept across successive connections to an endpoint for one purpose.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ pub(crate) struct ChannelState {
     output: Mutex<Output>,
     /// When the host last sent anything, including the end of the stream.
     pub(super) received: Activity,
-    /// When it last sent part of an answer. Pings and window updates may come from a proxy.
+    /// When it last sent part of a response. Pings and window updates may come from a proxy.
     pub(crate) progress: Activity,
 }
 
@@ -64,7 +64,7 @@ struct IoStatus {
     max_streams: Option<u32>,
 }
 
-/// What the streams of a channel have written, and may still write.
+/// Counts the writes of a channel, and the streams that can still write.
 #[derive(Default)]
 struct Output {
     /// Number of streams that haven't ended, including those that aren't open yet.

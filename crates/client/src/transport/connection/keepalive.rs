@@ -9,7 +9,7 @@ use crate::transport::Activity;
 #[derive(Clone)]
 pub(crate) struct KeepAlive {
     pub(super) interval: Duration,
-    /// Maximum time until a ping is answered.
+    /// Maximum time to wait for the response to a ping.
     pub(super) timeout: Duration,
     /// The interval for new connections, once a server has asked for fewer pings. Clones share it.
     slower: Arc<Mutex<Option<Duration>>>,
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn only_answers_are_progress() {
+    fn only_responses_are_progress() {
         let is_progress = |bytes: &[u8]| {
             let progress = Activity::default();
             FrameScanner::default().receive(bytes, &progress);

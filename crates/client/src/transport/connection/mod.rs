@@ -70,7 +70,7 @@ pub(crate) struct Connection {
     pub(super) purpose: Purpose,
     /// Number of the connection among those for the same purpose.
     pub(super) number: u64,
-    /// Id of the member that answered first.
+    /// Id of the member that responded first.
     pub(super) member: Arc<OnceLock<u64>>,
     /// Set when the connection or its member has proved unhealthy.
     pub(super) failed: Arc<AtomicBool>,
@@ -78,13 +78,13 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Sends a request once.
-    pub(crate) async fn send<Q: Unary>(&self, token: Option<&Token>, request: Q) -> Result<Q::Answer, Fault> {
+    pub(crate) async fn send<Q: Unary>(&self, token: Option<&Token>, request: Q) -> Result<Q::Response, Fault> {
         let mut head = Request::new(());
         if let Some(token) = token {
             token.sign(&mut head);
         }
-        let answer = grpc::unary((&self.channel).into(), head, Arc::new(request));
-        answer.await.map_err(|status| self.state.fault(&status))
+        let response = grpc::unary((&self.channel).into(), head, Arc::new(request));
+        response.await.map_err(|status| self.state.fault(&status))
     }
 
     pub(super) fn has_failed(&self) -> bool {

@@ -8,7 +8,7 @@ use crate::reason::Reason;
 /// Reason why a server can't be called over an established connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unusable {
-    /// The server answered with a TLS record, or with a text that asks for HTTPS.
+    /// The server responded with a TLS record, or with a text that asks for HTTPS.
     #[error("the server expects TLS: use https://")]
     ExpectsTls,
     /// The server speaks another protocol. Contains the beginning of what it sent.
@@ -33,7 +33,7 @@ const SETTINGS: u8 = 4;
 const MAX_CONCURRENT_STREAMS: u8 = 3;
 const TLS_ALERT: u8 = 21;
 const TLS_HANDSHAKE: u8 = 22;
-/// Maximum number of bytes of a foreign protocol's answer shown in an error.
+/// Maximum number of bytes of a foreign protocol's response shown in an error.
 const SHOWN: usize = 40;
 
 impl ServerPreface {
@@ -89,15 +89,15 @@ mod tests {
 
     #[test]
     fn servers_of_other_protocols_are_identified() {
-        let judge = |bytes: &[u8]| ServerPreface::default().receive(bytes);
+        let receive = |bytes: &[u8]| ServerPreface::default().receive(bytes);
         let other = |text: &str| Some(Err(Unusable::OtherProtocol(text.to_owned())));
-        assert_eq!(judge(&[TLS_ALERT, 3, 3, 0, 2, 2, 50]), Some(Err(Unusable::ExpectsTls)));
+        assert_eq!(receive(&[TLS_ALERT, 3, 3, 0, 2, 2, 50]), Some(Err(Unusable::ExpectsTls)));
         let asks = b"HTTP/1.1 400 Bad Request\r\n\r\nThe plain HTTP request was sent to HTTPS port";
-        assert_eq!(judge(asks), Some(Err(Unusable::ExpectsTls)));
-        assert_eq!(judge(b"HTTP/1.1 400 Bad Request\r\n\r\n"), other("HTTP/1.1 400 Bad Request"));
-        assert_eq!(judge(b"-ERR unknown command\r\n"), other("-ERR unknown command"));
-        assert_eq!(judge(&[0xff; 1000]), other(&"\\xff".repeat(SHOWN)));
+        assert_eq!(receive(asks), Some(Err(Unusable::ExpectsTls)));
+        assert_eq!(receive(b"HTTP/1.1 400 Bad Request\r\n\r\n"), other("HTTP/1.1 400 Bad Request"));
+        assert_eq!(receive(b"-ERR unknown command\r\n"), other("-ERR unknown command"));
+        assert_eq!(receive(&[0xff; 1000]), other(&"\\xff".repeat(SHOWN)));
         // A valid frame, but not the required SETTINGS frame.
-        assert_eq!(judge(&[0, 0, 8, 6, 0, 0, 0, 0, 0]), other("\\x00\\x00\\x08\\x06\\x00\\x00\\x00\\x00\\x00"));
+        assert_eq!(receive(&[0, 0, 8, 6, 0, 0, 0, 0, 0]), other("\\x00\\x00\\x08\\x06\\x00\\x00\\x00\\x00\\x00"));
     }
 }

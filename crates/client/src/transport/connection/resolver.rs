@@ -18,16 +18,12 @@ const IDLE: Duration = Duration::from_secs(30);
 /// Connects to an address of a name. Each attempt `number` begins with the next address, in case the previous one
 /// accepts connections but serves nothing.
 ///
-/// All addresses are tried within `patience`.
-pub(super) async fn connect(
-    mut addresses: Vec<SocketAddr>,
-    number: usize,
-    patience: Duration,
-) -> io::Result<TcpStream> {
+/// All addresses are tried within `timeout`.
+pub(super) async fn connect(mut addresses: Vec<SocketAddr>, number: usize, timeout: Duration) -> io::Result<TcpStream> {
     let count = addresses.len().max(1);
     addresses.rotate_left(number % count);
     // A name has few addresses, so the cast is lossless.
-    let head_start = HEAD_START.min(patience / (count as u32 + 1));
+    let head_start = HEAD_START.min(timeout / (count as u32 + 1));
     let stream = first_of(addresses, head_start, TcpStream::connect).await?;
     stream.set_nodelay(true)?;
     let keep_alive = TcpKeepalive::new().with_time(IDLE);

@@ -1,5 +1,5 @@
-//! Asks a member who it is, and whether it can serve: on each new connection, and while its endpoint is suspect or has
-//! failed.
+//! Checks the identity of a member, and whether it can serve: on each new connection, and while its endpoint is suspect
+//! or has failed.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,13 +18,13 @@ use crate::transport::connection::{Connection, Purpose};
 use crate::transport::pool::{Pool, PoolState, Successors, USUAL_MEMBERS};
 use crate::transport::race::staggered;
 
-/// Maximum time for which a new connection to a familiar endpoint waits to learn its cluster. A slow member must not
-/// cost a call its timeout.
-const GREETING_TIME: Duration = Duration::from_secs(1);
+/// Maximum time for which a new connection waits to learn its cluster, if the endpoint last led to the client's. A slow
+/// member must not cost a call its timeout.
+const IDENTIFY_TIME: Duration = Duration::from_secs(1);
 
-/// Time after which a member that answers nothing counts as gone, at the first check. It can be short, since only new
+/// Time after which a silent member counts as gone, at the first check. It can be short, since only new
 /// calls go elsewhere: those that were sent keep their connection and their own timeout.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that reach only members without a leader take a new connection this many times in a row, and then only
 /// once in as many. The whole cluster may lack a leader, and handshakes of all clients would delay the election.
@@ -33,7 +33,7 @@ const REDIALS: u64 = 6;
 impl Pool {
     /// Checks the endpoints that are in use, in the background.
     ///
-    /// The endpoint of a `silent` connection is asked over that, since its other ones may lead to other members.
+    /// The check of a `silent` connection uses that connection, since others to its endpoint may lead to other members.
     pub(crate) fn suspect(&self, silent: Option<&Connection>) {
         let suspects = self.health().suspect(Instant::now());
         for index in suspects {
@@ -50,31 +50,31 @@ impl Pool {
         *check = Some(AbortOnDropHandle::new(task));
     }
 
-    /// Returns how long to wait for a member that may be merely busy, after `patience` was not enough.
-    pub(crate) fn more_patience(&self, patience: Duration) -> Duration {
-        (patience * 2).min(self.most_patience())
+    /// Returns how long to wait for a member that may be merely busy, after `limit` was not enough.
+    pub(crate) fn longer_timeout(&self, limit: Duration) -> Duration {
+        (limit * 2).min(self.max_check_timeout())
     }
 
-    fn most_patience(&self) -> Duration {
-        self.try_timeout().max(PATIENCE) * 4
+    fn max_check_timeout(&self) -> Duration {
+        self.try_timeout().max(CHECK_TIMEOUT) * 4
     }
 
     /// Refuses a new connection that leads to another cluster, before any write is sent there.
-    pub(super) async fn greet(&self, connection: Connection) -> Result<Connection, Fault> {
-        // The first answer will define the cluster.
+    pub(super) async fn check_cluster(&self, connection: Connection) -> Result<Connection, Fault> {
+        // The first response will define the cluster.
         if self.len() == 1 && self.identity().cluster() == 0 && connection.number == 0 {
             return Ok(connection);
         }
-        let is_familiar = self.identity().is_familiar(connection.index);
-        match self.inquire(&connection, if is_familiar { GREETING_TIME } else { self.most_patience() }).await {
+        let is_own_cluster = self.identity().is_own_cluster(connection.index);
+        match self.probe(&connection, if is_own_cluster { IDENTIFY_TIME } else { self.max_check_timeout() }).await {
             Ok((header, _)) => self.recognize(&connection, header).await?,
-            Err(fault @ Fault::DeadlineExceeded) if !is_familiar => return Err(fault),
+            Err(fault @ Fault::DeadlineExceeded) if !is_own_cluster => return Err(fault),
             Err(_) => return Ok(connection),
         }
         // If each recovery took the same number of requests, a round-robin proxy could send the retry to the same
         // unhealthy member for ever.
-        if self.is_behind_proxy() && self.health().toss() {
-            self.inquire(&connection, GREETING_TIME).await.ok();
+        if self.is_behind_proxy() && self.health().flip_coin() {
+            self.probe(&connection, IDENTIFY_TIME).await.ok();
         }
         Ok(connection)
     }
@@ -83,7 +83,7 @@ impl Pool {
     async fn recognize(&self, connection: &Connection, header: Option<ResponseHeader>) -> Result<(), Fault> {
         let identified = self.identify(connection, header);
         let Err(other @ Fault::OtherCluster { cluster, own, .. }) = &identified else { return identified };
-        let Some(question) = self.identity().succession(*cluster, Instant::now()) else { return identified };
+        let Some(request) = self.identity().succession(*cluster, Instant::now()) else { return identified };
         let refuse = |why| {
             let remedy = "To use it all the same, restart the program, or see `ClientBuilder::accept_replaced_cluster`";
             Err(Fault::Replaced(format!("{other}. {why}. {remedy}").into()))
@@ -92,8 +92,8 @@ impl Pool {
             return refuse("The two have run side by side");
         }
         if self.0.options.successors == Successors::Restored {
-            match timeout(self.most_patience(), connection.send(None, question)).await {
-                Ok(Ok(answer)) if answer.descends => {}
+            match timeout(self.max_check_timeout(), connection.send(None, request)).await {
+                Ok(Ok(response)) if response.descends => {}
                 Ok(Ok(_)) => return refuse("It has no record of being restored from that cluster"),
                 Ok(Err(fault)) if fault.reaction() == Reaction::Fail => {
                     return refuse("It doesn't tell whether it was restored from that cluster, as only Stentor does");
@@ -102,26 +102,26 @@ impl Pool {
             }
         }
         if self.identity().adopt(*cluster, Instant::now()) {
-            tracing::warn!("cluster {own:x} no longer answers: using cluster {cluster:x} instead");
+            tracing::warn!("cluster {own:x} no longer responds: using cluster {cluster:x} instead");
             self.0.members.lock().known.values().for_each(|endpoint| endpoint.leave(None));
         }
         self.identify(connection, header)
     }
 
-    /// Requests a member's status; `None` if it answers but requires another token or the root role.
+    /// Requests a member's status; `None` if it responds but requires another token or the root role.
     pub(super) async fn status(
         &self,
         connection: &Connection,
-        patience: Duration,
+        limit: Duration,
     ) -> Result<Option<StatusResponse>, EndpointProblem> {
         let endpoint = &connection.endpoint;
-        let fault = match self.inquire(connection, patience).await {
+        let fault = match self.probe(connection, limit).await {
             Ok((header, status)) => {
                 self.recognize(connection, header).await.map_err(|fault| EndpointProblem::of_opening(&fault))?;
                 return Ok(status);
             }
             Err(Fault::DeadlineExceeded) => {
-                return Err(EndpointProblem::Unreachable(format!("{endpoint} does not answer").into()));
+                return Err(EndpointProblem::Unreachable(format!("{endpoint} does not respond").into()));
             }
             Err(fault) => fault,
         };
@@ -135,12 +135,12 @@ impl Pool {
     }
 
     /// Returns the header that names the member and its cluster, and the status if this user may see it.
-    async fn inquire(
+    async fn probe(
         &self,
         connection: &Connection,
-        patience: Duration,
+        limit: Duration,
     ) -> Result<(Option<ResponseHeader>, Option<StatusResponse>), Fault> {
-        let inquiry = || async {
+        let attempt = || async {
             let token = self.token();
             let status = connection.send(token.as_ref(), StatusRequest {}).await;
             let header = match (status, self.login(connection.index)) {
@@ -158,22 +158,22 @@ impl Pool {
         };
         // A proxy may pass one request to a member that hangs, and the next to a healthy one.
         let times = if self.is_behind_proxy() { USUAL_MEMBERS } else { 1 };
-        timeout(patience, staggered(times, patience / 4, inquiry)).await.unwrap_or(Err(Fault::DeadlineExceeded))
+        timeout(limit, staggered(times, limit / 4, attempt)).await.unwrap_or(Err(Fault::DeadlineExceeded))
     }
 
     /// Returns the request that identifies a member which refuses the token. It is expensive for the member, so it is
-    /// only used to tell several endpoints apart, or after another cluster has answered.
+    /// only used to tell several endpoints apart, or after another cluster has responded.
     fn login(&self, index: usize) -> Option<AuthenticateRequest> {
-        self.token()?.login.as_deref().filter(|_| self.len() > 1 || !self.identity().is_familiar(index)).cloned()
+        self.token()?.login.as_deref().filter(|_| self.len() > 1 || !self.identity().is_own_cluster(index)).cloned()
     }
 
     /// Checks whether a connection leads to a member that can serve, and returns the finding. `number` counts the checks
     /// in a row.
-    async fn check(&self, connection: &Connection, number: u64, patience: &mut Duration) -> Reason {
+    async fn check(&self, connection: &Connection, number: u64, limit: &mut Duration) -> Reason {
         let asked = Instant::now();
-        let status = self.status(connection, *patience).await;
-        if asked.elapsed() >= *patience {
-            *patience = self.more_patience(*patience);
+        let status = self.status(connection, *limit).await;
+        if asked.elapsed() >= *limit {
+            *limit = self.longer_timeout(*limit);
         }
         let problem = match status.and_then(|status| fitness(status, &connection.endpoint)) {
             Ok(finding) => {
@@ -185,7 +185,7 @@ impl Pool {
         };
         let finding = problem.reason().clone();
         match problem {
-            // The status may be waiting behind other answers.
+            // The status may be waiting behind other responses.
             EndpointProblem::Unreachable(_) if connection.state.progress.last() > Some(asked) => {}
             EndpointProblem::Unfit(_) if number > REDIALS && !number.is_multiple_of(REDIALS) => {
                 self.problem(connection.index, problem);
@@ -200,21 +200,21 @@ impl Pool {
 fn fitness(status: Option<StatusResponse>, endpoint: &Endpoint) -> Result<String, EndpointProblem> {
     let unfit = |why| Err(EndpointProblem::Unfit(format!("{endpoint} {why}").into()));
     match status {
-        None => Ok(format!("{endpoint} answers")),
+        None => Ok(format!("{endpoint} responds")),
         Some(status) if status.is_learner => unfit("is a learner"),
         // Servers without members, such as kine, have no leader either.
         Some(StatusResponse { leader: 0, header: Some(header), .. }) if header.member_id != 0 => {
-            unfit("answers, but has no leader")
+            unfit("responds, but has no leader")
         }
-        Some(status) if status.errors.is_empty() => Ok(format!("{endpoint} answers and has a leader")),
-        Some(status) => Ok(format!("{endpoint} answers, but reports: {}", status.errors.join(", "))),
+        Some(status) if status.errors.is_empty() => Ok(format!("{endpoint} responds and has a leader")),
+        Some(status) => Ok(format!("{endpoint} responds, but reports: {}", status.errors.join(", "))),
     }
 }
 
 /// Checks an endpoint for as long as its health asks for that. The pool owns this task, so the task holds on to the pool
 /// only during steps with a time limit.
 async fn run(pool: Weak<PoolState>, index: usize, mut silent: Option<Connection>) {
-    let mut patience = PATIENCE;
+    let mut limit = CHECK_TIMEOUT;
     for number in 1.. {
         let Some(pause) = pool.upgrade().and_then(|pool| pool.health.lock().next_check(index)) else { return };
         sleep(pause).await;
@@ -222,10 +222,10 @@ async fn run(pool: Weak<PoolState>, index: usize, mut silent: Option<Connection>
         pool.0.add_original_endpoints();
         let connection = match silent.take() {
             Some(connection) => Ok(Ok(connection)),
-            None => timeout(patience, pool.0.open(index, Purpose::Call)).await,
+            None => timeout(limit, pool.0.open(index, Purpose::Call)).await,
         };
         let finding = match connection {
-            Ok(Ok(connection)) => pool.check(&connection, number, &mut patience).await,
+            Ok(Ok(connection)) => pool.check(&connection, number, &mut limit).await,
             // The attempt to connect records its failure itself, and goes on after the timeout.
             Ok(Err(fault)) => fault.reason(),
             Err(_) => continue,

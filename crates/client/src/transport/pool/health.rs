@@ -46,17 +46,17 @@ struct EndpointHealth {
 pub(crate) struct Silence {
     pub(crate) purpose: Purpose,
     pub(crate) since: Instant,
-    /// Time in which an answer is expected.
-    pub(crate) patience: Duration,
+    /// Time in which a response is expected.
+    pub(crate) timeout: Duration,
     /// Number of hedges that the call has had.
     pub(crate) hedges: u32,
     /// True if its connection has proved unhealthy.
     pub(crate) has_failed: bool,
 }
 
-/// What earlier hedges have shown.
+/// The results of earlier hedges.
 #[derive(Debug, Default)]
-struct Trials {
+struct HedgeOutcomes {
     next: Option<Instant>,
     /// Last time that a silent call proved to be lost.
     lost: Option<Instant>,
@@ -67,9 +67,9 @@ struct Trials {
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time without hedges after a server has proved to be merely slow.
-pub(crate) const RESPITE: Duration = Duration::from_secs(20);
+pub(crate) const HEDGE_COOLDOWN: Duration = Duration::from_secs(20);
 
-/// Number of hedges after which a call waits for [`RESPITE`] before each further one.
+/// Number of hedges after which a call waits for [`HEDGE_COOLDOWN`] before each further one.
 const QUICK_HEDGES: u32 = 2;
 
 /// Time without failures after which the next one counts as the first.
@@ -84,7 +84,7 @@ pub(crate) struct Health {
     /// Next endpoint in round-robin order.
     next: usize,
     /// Leases have their own, so that a slow list doesn't cost a lock.
-    trials: [Trials; 2],
+    outcomes: [HedgeOutcomes; 2],
 }
 
 impl Health {
@@ -92,7 +92,7 @@ impl Health {
     pub(crate) fn new(endpoints: usize, backoff: Backoff, mut random: Random) -> Health {
         // Clients that start together choose different endpoints.
         let next = if endpoints == 0 { 0 } else { (random.next() % endpoints as u64) as usize };
-        let mut health = Health { members: BTreeMap::new(), backoff, random, next, trials: Default::default() };
+        let mut health = Health { members: BTreeMap::new(), backoff, random, next, outcomes: Default::default() };
         (0..endpoints).for_each(|index| health.add(index));
         health
     }
@@ -129,7 +129,7 @@ impl Health {
 
     /// Returns whether a problem tells an operator more than the last one. A member that hangs passes its checks and then
     /// refuses again, and an endpoint that was down may come back as another cluster.
-    pub(super) fn is_news(&self, index: usize, problem: &EndpointProblem, now: Instant) -> bool {
+    pub(super) fn is_new_problem(&self, index: usize, problem: &EndpointProblem, now: Instant) -> bool {
         let Some((last, at)) = self.last_problem(index) else { return true };
         match self.problem(index) {
             Some(_) => last != problem && !matches!(problem, EndpointProblem::Unreachable(_)),
@@ -151,7 +151,7 @@ impl Health {
         true
     }
 
-    /// Records an answered call or a passed check. Returns true if the endpoint had failed before.
+    /// Records a successful call or a passed check. Returns true if the endpoint had failed before.
     pub(crate) fn succeeded(&mut self, index: usize, now: Instant) -> bool {
         let Some(member) = self.members.get_mut(&index) else { return false };
         member.healthy_since.get_or_insert(now);
@@ -195,39 +195,39 @@ impl Health {
 
     /// Returns whether a silent call may hedge now.
     pub(crate) fn admits_hedge(&mut self, silence: &Silence, now: Instant) -> bool {
-        let Silence { purpose, since, patience, hedges, has_failed } = *silence;
-        let trials = self.trials(purpose);
-        let seems_slow = trials.slow_until > Some(now) || (hedges >= QUICK_HEDGES && now < since + RESPITE);
-        // Leases can't afford the respite.
-        if now < since + patience || (seems_slow && !has_failed && purpose != Purpose::Lease) {
+        let Silence { purpose, since, timeout, hedges, has_failed } = *silence;
+        let outcomes = self.outcomes(purpose);
+        let seems_slow = outcomes.slow_until > Some(now) || (hedges >= QUICK_HEDGES && now < since + HEDGE_COOLDOWN);
+        // Leases can't afford the cooldown.
+        if now < since + timeout || (seems_slow && !has_failed && purpose != Purpose::Lease) {
             return false;
         }
-        if trials.lost > Some(since) {
+        if outcomes.lost > Some(since) {
             return true;
         }
-        let is_due = trials.next <= Some(now);
+        let is_due = outcomes.next <= Some(now);
         if is_due {
-            trials.next = Some(now + patience);
+            outcomes.next = Some(now + timeout);
         }
         is_due
     }
 
-    /// Records that a hedge was answered promptly, and before the attempt that it repeated.
+    /// Records that a hedge succeeded promptly, and before the attempt that it repeated.
     pub(crate) fn was_lost(&mut self, purpose: Purpose, now: Instant) {
-        *self.trials(purpose) = Trials { lost: Some(now), ..Trials::default() };
+        *self.outcomes(purpose) = HedgeOutcomes { lost: Some(now), ..HedgeOutcomes::default() };
     }
 
-    /// Records that a silent attempt was answered after all.
+    /// Records that a silent attempt got its response after all.
     pub(crate) fn was_slow(&mut self, purpose: Purpose, now: Instant) {
-        self.trials(purpose).slow_until = Some(now + RESPITE);
+        self.outcomes(purpose).slow_until = Some(now + HEDGE_COOLDOWN);
     }
 
-    fn trials(&mut self, purpose: Purpose) -> &mut Trials {
-        &mut self.trials[usize::from(purpose == Purpose::Lease)]
+    fn outcomes(&mut self, purpose: Purpose) -> &mut HedgeOutcomes {
+        &mut self.outcomes[usize::from(purpose == Purpose::Lease)]
     }
 
     /// Returns true or false, at random.
-    pub(crate) fn toss(&mut self) -> bool {
+    pub(crate) fn flip_coin(&mut self) -> bool {
         self.random.next().is_multiple_of(2)
     }
 
@@ -242,7 +242,7 @@ impl Health {
     pub(super) fn finding(&self, index: usize, sent: Option<Instant>) -> Option<Reason> {
         match &self.members.get(&index)?.state {
             State::Usable(Some((at, finding))) if sent? <= *at + CHECK_INTERVAL => Some(finding.clone()),
-            State::Suspect => sent.map(|_| "no answer".into()),
+            State::Suspect => sent.map(|_| "no response".into()),
             _ => Some(self.problem(index)?.0.reason().clone()),
         }
     }

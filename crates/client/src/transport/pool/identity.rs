@@ -6,11 +6,12 @@ use std::time::Duration;
 use stentor_proto::introspectionpb::DescentRequest;
 use tokio::time::Instant;
 
-/// Time for which only other clusters must answer before the client's counts as gone. All endpoints are asked meanwhile.
+/// The client's cluster counts as gone when only other clusters have responded for this long. All endpoints are checked
+/// meanwhile.
 const SUCCESSION_TIME: Duration = Duration::from_secs(3);
 
-/// Number of answers that it takes as well, since the time may pass while the process is suspended.
-const SUCCESSION_ANSWERS: u32 = 4;
+/// Number of responses that are required as well, since the time may pass while the process is suspended.
+const SUCCESSION_RESPONSES: u32 = 4;
 
 /// The clusters that may take the place of a client's.
 #[derive(Clone, Copy, PartialEq)]
@@ -19,17 +20,17 @@ pub(crate) enum Successors {
     Any,
 }
 
-/// The cluster that answered first, until a successor has replaced it.
+/// The cluster that responded first, until a successor has replaced it.
 #[derive(Default)]
 pub(crate) struct Identity {
     /// Ids of the clusters to which the client has belonged, the present one last. A backup may be restored twice.
     clusters: Vec<u64>,
-    /// Time of the first answer from another cluster since the last one from this, and the number of such answers.
-    challenge: Option<(Instant, u32)>,
+    /// Time of the first response from another cluster since the last one from this, and the number of such responses.
+    foreign_responses: Option<(Instant, u32)>,
     endpoints: BTreeMap<usize, Seen>,
 }
 
-/// Who has answered at an endpoint.
+/// The clusters that have responded at an endpoint.
 #[derive(Clone, Copy, PartialEq)]
 enum Seen {
     Own,
@@ -43,13 +44,14 @@ enum Seen {
 }
 
 impl Identity {
-    /// Returns the id of the cluster; 0 before the first answer.
+    /// Returns the id of the cluster; 0 before the first response.
     pub(crate) fn cluster(&self) -> u64 {
         self.clusters.last().copied().unwrap_or(0)
     }
 
-    /// Takes the cluster id of an answer, 0 if it has none. Returns the client's own id as the error if that is another.
-    pub(super) fn answered(&mut self, index: usize, cluster: u64, now: Instant) -> Result<(), u64> {
+    /// Takes the cluster id of a response, 0 if it has none. Returns the client's own id as the error if that is
+    /// another.
+    pub(super) fn responded(&mut self, index: usize, cluster: u64, now: Instant) -> Result<(), u64> {
         if cluster == 0 {
             return Ok(());
         }
@@ -57,28 +59,28 @@ impl Identity {
             self.clusters.push(cluster);
         }
         if cluster == self.cluster() {
-            self.challenge = None;
+            self.foreign_responses = None;
             self.endpoints.insert(index, Seen::Own);
             return Ok(());
         }
-        let (_, answers) = self.challenge.get_or_insert((now, 0));
-        *answers = answers.saturating_add(1);
+        let (_, responses) = self.foreign_responses.get_or_insert((now, 0));
+        *responses = responses.saturating_add(1);
         if let seen @ Seen::Own = self.endpoints.entry(index).or_insert(Seen::Other) {
             *seen = Seen::TakenOver;
         }
         Err(self.cluster())
     }
 
-    /// Records that an endpoint has passed a check. A mere answer doesn't count, since the last member of a cluster that
-    /// is being replaced still gives those.
+    /// Records that an endpoint has passed a check. A mere response doesn't count, since the last member of a cluster
+    /// that is being replaced still responds.
     pub(super) fn served(&mut self, index: usize) {
-        if self.is_familiar(index) {
+        if self.is_own_cluster(index) {
             self.endpoints.values_mut().filter(|seen| **seen == Seen::Other).for_each(|seen| *seen = Seen::Stray);
         }
     }
 
-    /// Returns whether the last answer of an endpoint came from the client's cluster, or there is none yet.
-    pub(super) fn is_familiar(&self, index: usize) -> bool {
+    /// Returns whether the last response of an endpoint came from the client's cluster, or there is none yet.
+    pub(super) fn is_own_cluster(&self, index: usize) -> bool {
         self.clusters.is_empty() || self.endpoints.get(&index) == Some(&Seen::Own)
     }
 
@@ -86,19 +88,19 @@ impl Identity {
         self.endpoints.get(&index) == Some(&Seen::Stray)
     }
 
-    /// Returns the question whether another cluster descends from the client's, if that is gone.
+    /// If the client's cluster is gone, returns the request that asks whether another cluster descends from it.
     pub(super) fn succession(&self, cluster_id: u64, now: Instant) -> Option<DescentRequest> {
-        let (since, answers) = self.challenge?;
-        let is_gone = answers >= SUCCESSION_ANSWERS && now >= since + SUCCESSION_TIME;
+        let (since, responses) = self.foreign_responses?;
+        let is_gone = responses >= SUCCESSION_RESPONSES && now >= since + SUCCESSION_TIME;
         is_gone.then(|| DescentRequest { cluster_id, ancestors: self.clusters.clone() })
     }
 
-    /// Moves to another cluster. Returns false if the client's has answered in the meantime.
+    /// Moves to another cluster. Returns false if the client's has responded in the meantime.
     pub(super) fn adopt(&mut self, cluster: u64, now: Instant) -> bool {
         let is_gone = self.succession(cluster, now).is_some();
         if is_gone {
             self.clusters.push(cluster);
-            self.challenge = None;
+            self.foreign_responses = None;
         }
         is_gone
     }

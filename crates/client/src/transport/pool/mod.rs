@@ -8,7 +8,7 @@
 //! | `health` | the health of each endpoint, and the choice between them; free of I/O |
 //! | `endpoints` | the endpoints and their connections |
 //! | `identity` | the cluster to which the client belongs; free of I/O |
-//! | `check` | asks a member who it is, and whether it can serve |
+//! | `check` | checks the identity of a member, and whether it can serve |
 
 mod check;
 mod endpoints;
@@ -40,7 +40,7 @@ use crate::transport::token::Token;
 use crate::transport::{ClientEvent, Connection, DialOptions, Observer, Purpose, Random, spans};
 use crate::{Backoff, Endpoint, Error, ErrorKind};
 
-pub(crate) use health::{RESPITE, Silence};
+pub(crate) use health::{HEDGE_COOLDOWN, Silence};
 pub(crate) use identity::Successors;
 
 /// The endpoints of a client and its connections to them. Clones share them.
@@ -218,8 +218,8 @@ impl Pool {
         }
     }
 
-    /// Waits until an etcd-compatible server has answered. Cancel safe.
-    pub(crate) async fn answers(&self) {
+    /// Waits until an etcd-compatible server has responded. Cancel safe.
+    pub(crate) async fn reached(&self) {
         loop {
             let connection = self.connection(Purpose::Call, None).await;
             match self.status(&connection, self.try_timeout()).await {
@@ -241,7 +241,7 @@ impl Pool {
         Pool::new(options, random)
     }
 
-    /// Records that a call on the connection was answered.
+    /// Records that a call on the connection got a response.
     pub(crate) fn succeeded(&self, connection: &Connection) {
         let came_back = self.health().succeeded(connection.index, Instant::now());
         if came_back {
@@ -258,7 +258,7 @@ impl Pool {
             Reaction::RetryElsewhere(Some(problem)) if !matches!(fault, Fault::DeadlineExceeded) => {
                 self.failed(connection, problem);
             }
-            // It may have been opened before the first login, when its cluster could not be checked.
+            // The connection may have been opened before the first login, when its cluster could not be checked.
             Reaction::RetryWithNewToken if connection.number == 0 && connection.member.get().is_none() => {
                 self.discard(connection);
             }
@@ -285,19 +285,19 @@ impl Pool {
         member.slot(connection.purpose).connection.discard(|held| held.number == connection.number)
     }
 
-    /// Returns whether several members have answered over one connection.
+    /// Returns whether several members have responded over one connection.
     pub(crate) fn is_behind_proxy(&self) -> bool {
         self.0.is_behind_proxy.load(Ordering::Relaxed)
     }
 
-    /// Records who has answered, and checks that it is a member of the client's cluster.
+    /// Records which member has responded, and checks that it belongs to the client's cluster.
     pub(crate) fn identify(&self, connection: &Connection, header: Option<ResponseHeader>) -> Result<(), Fault> {
         let endpoint = &connection.endpoint;
         let Some(ResponseHeader { cluster_id: cluster, member_id, .. }) = header else { return Ok(()) };
         if *connection.member.get_or_init(|| member_id) != member_id {
             self.0.is_behind_proxy.store(true, Ordering::Relaxed);
         }
-        let Err(own) = self.identity().answered(connection.index, cluster, Instant::now()) else { return Ok(()) };
+        let Err(own) = self.identity().responded(connection.index, cluster, Instant::now()) else { return Ok(()) };
         // An idle client would otherwise never hear that its cluster is still there.
         self.suspect(None);
         Err(Fault::OtherCluster { endpoint: endpoint.to_string(), cluster, own })
@@ -329,16 +329,16 @@ impl Pool {
     /// Marks an endpoint as unhealthy.
     fn problem(&self, index: usize, problem: EndpointProblem) {
         let reason = problem.text().to_owned();
-        let is_news = self.health().is_news(index, &problem, Instant::now());
+        let is_new_problem = self.health().is_new_problem(index, &problem, Instant::now());
         let went_down = self.health().failed(index, problem, Instant::now());
         if self.health().distrust().is_some() {
             self.0.distrust.send_replace(());
         }
-        if (went_down || is_news)
+        if (went_down || is_new_problem)
             && let Some(member) = self.0.member(index)
         {
             let endpoint = member.endpoint.clone();
-            if is_news {
+            if is_new_problem {
                 tracing::warn!(%endpoint, reason, "endpoint failed");
             }
             self.0.options.observer.emit(|| ClientEvent::EndpointDown { endpoint, reason });
@@ -400,9 +400,9 @@ impl PoolState {
         let dialling = async move {
             let dialed = staggered(attempts, dial.connect_timeout / 4, || dial.open(&endpoint, &history)).await;
             let pool = Pool(pool.upgrade().ok_or(Fault::Closed)?);
-            let greeted = async {
+            let checked = async {
                 let Dialed { channel, state } = dialed?;
-                pool.greet(Connection {
+                pool.check_cluster(Connection {
                     channel,
                     state,
                     endpoint,
@@ -414,7 +414,7 @@ impl PoolState {
                 })
                 .await
             };
-            greeted.await.inspect_err(|fault| pool.problem(index, EndpointProblem::of_opening(fault)))
+            checked.await.inspect_err(|fault| pool.problem(index, EndpointProblem::of_opening(fault)))
         };
         dialling.instrument(span)
     }

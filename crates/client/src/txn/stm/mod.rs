@@ -43,10 +43,10 @@ pub struct Committed<T> {
 /// function read and wrote more keys than the server allows in one transaction (128 by default);
 /// [`Ambiguous`](ErrorKind::Ambiguous) if the outcome of the commit is unknown; and the other errors of a write.
 ///
-/// A commit without an answer is repeated if its conditions guarantee that it is applied at most once. That is the case
-/// if it changes a key that was read and existed, but not if it only creates keys. If the repeated commit conflicts,
-/// the keys are read: if they prove that the first commit was not applied, the function runs again; otherwise the error
-/// is `Ambiguous`.
+/// A commit without a response is repeated if its conditions guarantee that it is applied at most once. That is the
+/// case if it changes a key that was read and existed, but not if it only creates keys. If the repeated commit
+/// conflicts, the keys are read: if they prove that the first commit was not applied, the function runs again;
+/// otherwise the error is `Ambiguous`.
 ///
 /// # Cancel safety
 /// If the future is dropped, either all or none of the writes are applied.

@@ -107,7 +107,7 @@ impl Sets {
         self.writes.keys().any(fails_for_good)
     }
 
-    /// Returns whether the current state of the keys proves that a commit without an answer was not applied and never
+    /// Returns whether the current state of the keys proves that a commit without a response was not applied and never
     /// will be.
     pub(super) fn is_certainly_not_applied(&self, now: &Pairs) -> bool {
         let pair = |key: &Bytes| now.get(key).and_then(Option::as_ref);
@@ -199,15 +199,15 @@ mod tests {
         assert!(once(&[a[0].clone(), ("n", None)], &[("a", Write::Delete), ("n", put_of("1"))]));
     }
 
-    /// Returns whether one key, read as (created 5, modified 7, version 2), proves that a write of "mine" without an
-    /// answer was not applied.
+    /// Returns whether one key, read as (created 5, modified 7, version 2), proves that a write of "mine" without a
+    /// response was not applied.
     fn failed(now: Option<KeyValue>, write: Write) -> bool {
         let sets = sets(&[("a", pair("a", "old", 5, 7, 2))], &[("a", write)]);
         sets.is_certainly_not_applied(&BTreeMap::from([(Bytes::from_static(b"a"), now)]))
     }
 
     #[test]
-    fn keys_prove_whether_an_unanswered_write_was_applied() {
+    fn keys_prove_whether_an_unacknowledged_write_was_applied() {
         assert!(
             failed(pair("a", "other", 5, 8, 3), put_of("mine")),
             "the only write since the read is another client's"

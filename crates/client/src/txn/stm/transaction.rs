@@ -101,10 +101,10 @@ impl Transaction {
             return Ok(());
         }
         let read = |key| get(key).at(at.unwrap_or(Revision::ZERO));
-        let answer = self.0.client.txn().then_all(missing.iter().map(read)).await;
+        let response = self.0.client.txn().then_all(missing.iter().map(read)).await;
         let mut run = self.0.run.lock();
         let Some(run) = run.as_mut() else { return Err(ended()) };
-        let outcome = answer.inspect_err(|error| {
+        let outcome = response.inspect_err(|error| {
             run.overtaken |= at.is_some() && error.kind() == ErrorKind::Compacted;
         })?;
         run.sets.first.get_or_insert(outcome.revision.max(Revision::FIRST));

@@ -1,6 +1,6 @@
 //! Create requests in flight, and the classification of refusals.
 //!
-//! A create request is the only one that every server answers in every state, so it also shows that a stream is alive.
+//! Only a create request gets a response from every server in every state, so it also shows that a stream is alive.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,10 +20,10 @@ pub(super) struct Creates {
     in_flight: VecDeque<Option<WatcherId>>,
     /// Time of the last data on the stream.
     pub(super) last_heard: Instant,
-    /// The same, or the time of the oldest request if that is later.
+    /// Like `last_heard`, but the time of the oldest request if that is later.
     silent_since: Instant,
     /// A shorter time limit that applies until the stream has received anything.
-    pub(super) first_patience: Option<Duration>,
+    pub(super) first_timeout: Option<Duration>,
 }
 
 /// Maximum number of create requests in flight per stream. It hides the round-trip time without flooding a server to
@@ -47,7 +47,7 @@ pub(super) fn ping(cluster: u64) -> WatchCreateRequest {
 
 impl Creates {
     pub(super) fn new(now: Instant) -> Creates {
-        Creates { in_flight: VecDeque::new(), last_heard: now, silent_since: now, first_patience: None }
+        Creates { in_flight: VecDeque::new(), last_heard: now, silent_since: now, first_timeout: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -55,7 +55,7 @@ impl Creates {
     }
 
     pub(super) fn abandon(&mut self, id: WatcherId) {
-        // The slot stays, since answers are matched by order. Without it, the next watcher would get this answer.
+        // The slot stays, since responses are matched by order. Without it, the next watcher would get this response.
         for slot in &mut self.in_flight {
             if *slot == Some(id) {
                 *slot = None;
@@ -75,18 +75,18 @@ impl Creates {
     }
 
     pub(super) fn data_received(&mut self, at: Instant) {
-        self.first_patience = None;
+        self.first_timeout = None;
         self.last_heard = self.last_heard.max(at);
         self.silent_since = self.silent_since.max(at);
     }
 
-    pub(super) fn answered(&mut self) -> Option<Option<WatcherId>> {
+    pub(super) fn acknowledged(&mut self) -> Option<Option<WatcherId>> {
         self.in_flight.pop_front()
     }
 
     /// Returns when the requests time out, or when a ping is due if there are none.
-    pub(super) fn due(&self, patience: Duration) -> Instant {
-        self.silent_since + self.first_patience.filter(|_| !self.is_empty()).unwrap_or(patience)
+    pub(super) fn due(&self, timeout: Duration) -> Instant {
+        self.silent_since + self.first_timeout.filter(|_| !self.is_empty()).unwrap_or(timeout)
     }
 }
 
@@ -132,7 +132,7 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 mod tests {
     use super::*;
 
-    fn judge(compact_revision: i64, reason: &str) -> (ErrorKind, bool) {
+    fn classify(compact_revision: i64, reason: &str) -> (ErrorKind, bool) {
         let cancel_reason = reason.to_owned();
         let response = WatchResponse { canceled: true, compact_revision, cancel_reason, ..WatchResponse::default() };
         match refusal(&response) {
@@ -144,10 +144,10 @@ mod tests {
     /// Checks the table of watcher responses in docs/reference/client.md.
     #[test]
     fn errors_that_end_a_watcher_match_the_documentation() {
-        assert_eq!(judge(7, ""), (ErrorKind::Compacted, false));
-        assert_eq!(judge(7, "etcdserver: permission denied"), (ErrorKind::Compacted, false));
+        assert_eq!(classify(7, ""), (ErrorKind::Compacted, false));
+        assert_eq!(classify(7, "etcdserver: permission denied"), (ErrorKind::Compacted, false));
         let compacted = EtcdError::Compacted.text();
-        assert_eq!(judge(0, compacted), (ErrorKind::Compacted, false));
+        assert_eq!(classify(0, compacted), (ErrorKind::Compacted, false));
         for (error, kind) in [
             (EtcdError::PermissionDenied, ErrorKind::PermissionDenied),
             (EtcdError::InvalidAuthToken, ErrorKind::Unauthenticated),
@@ -155,12 +155,12 @@ mod tests {
             (EtcdError::UserEmpty, ErrorKind::Unauthenticated),
         ] {
             let printed = format!("rpc error: code = {:?} desc = {}", error.code(), error.text());
-            assert_eq!(judge(0, error.text()), (kind, true), "{error:?}");
-            assert_eq!(judge(0, &printed), (kind, true), "{printed}");
+            assert_eq!(classify(0, error.text()), (kind, true), "{error:?}");
+            assert_eq!(classify(0, &printed), (kind, true), "{printed}");
         }
-        assert_eq!(judge(0, EMPTY_RANGE), (ErrorKind::InvalidArgument, false));
+        assert_eq!(classify(0, EMPTY_RANGE), (ErrorKind::InvalidArgument, false));
         for reason in ["", "etcdserver: duplicate watch ID", "anything"] {
-            assert_eq!(judge(0, reason), (ErrorKind::Cancelled, false), "{reason}");
+            assert_eq!(classify(0, reason), (ErrorKind::Cancelled, false), "{reason}");
         }
     }
 }

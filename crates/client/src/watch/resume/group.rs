@@ -19,15 +19,15 @@ use crate::{Endpoint, Error, ErrorKind, Interruption, Revision};
 /// Action requested by the group.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Open a stream. Answered by [`WatcherGroup::opened`] or [`WatcherGroup::broke`].
+    /// Open a stream. Completed by [`WatcherGroup::opened`] or [`WatcherGroup::broke`].
     Open,
     /// Drop the stream, or stop opening one.
     Close,
     /// Send this on the stream.
     Send(WatchRequest),
-    /// Ask the member of the open stream for its version. Answered by [`WatcherGroup::version`].
+    /// Ask the member of the open stream for its version. Completed by [`WatcherGroup::version`].
     RequestVersion,
-    /// Read a key, linearizably. Answered by [`WatcherGroup::read_done`] or [`WatcherGroup::read_failed`].
+    /// Read a key, linearizably. Completed by [`WatcherGroup::read_done`] or [`WatcherGroup::read_failed`].
     Read {
         /// Number of the read.
         number: u64,
@@ -183,7 +183,7 @@ impl WatcherGroup {
             StreamState::Idle | StreamState::Opening => None,
             StreamState::Waiting { until } => Some(*until),
             StreamState::Open(open) => {
-                Some(open.creates.due(self.options.progress.patience).min(open.progress.wake_at()))
+                Some(open.creates.due(self.options.progress.timeout).min(open.progress.wake_at()))
             }
         };
         [stream, self.read_again_at].into_iter().flatten().min()
@@ -194,7 +194,7 @@ impl WatcherGroup {
             self.read_again_at = None;
             self.advance(now);
         }
-        // A stream that isn't read can't be expected to answer.
+        // A stream that isn't read can't be expected to respond.
         let is_read = !self.backpressure().is_some_and(Buffer::is_full);
         if !is_read {
             self.data_received(now);
@@ -204,9 +204,9 @@ impl WatcherGroup {
                 self.stream = StreamState::Opening;
                 self.actions.push_back(Action::Open);
             }
-            StreamState::Open(open) if open.creates.due(self.options.progress.patience) <= now => {
+            StreamState::Open(open) if open.creates.due(self.options.progress.timeout) <= now => {
                 if !open.creates.is_empty() {
-                    return self.abandon_stream("the server does not answer on this stream", now);
+                    return self.abandon_stream("the server does not respond on this stream", now);
                 }
                 open.creates.sent(None, now);
                 self.actions.push_back(send(RequestUnion::CreateRequest(ping(open.cluster))));
@@ -233,7 +233,7 @@ impl WatcherGroup {
         }
     }
 
-    /// Replaces a stream that answers, but can't be trusted. All watchers resume at their cursors.
+    /// Replaces a stream that responds, but can't be trusted. All watchers resume at their cursors.
     fn replace_stream(&mut self, kind: ErrorKind, why: &str, now: Instant) {
         self.actions.push_back(Action::Close);
         self.broke(Error::with(kind, why), now, now);
@@ -284,7 +284,7 @@ impl WatcherGroup {
 
     /// Requests a progress notification for the program, if a stream is open.
     pub(crate) fn request_progress(&mut self, now: Instant) {
-        // Servers ignore the request while a stream has no watcher. Each unanswered one would later make an answer look
+        // Servers ignore the request while a stream has no watcher. Each ignored one would later make a response look
         // older than the watchers, which then can't use it.
         let is_served = |watcher: &Watcher| matches!(watcher.phase, Phase::Creating | Phase::Active(_));
         if let StreamState::Open(open) = &mut self.stream
@@ -329,13 +329,13 @@ impl WatcherGroup {
         self.advance(now);
     }
 
-    /// Gives a new stream less time for its first answer. Now and then it has the full time, for a busy server.
-    pub(crate) fn hurry(&mut self, patience: Duration) {
-        const PATIENT_EVERY: u64 = 8;
+    /// Gives a new stream less time for its first response. Now and then it has the full time, for a busy server.
+    pub(crate) fn limit_first_wait(&mut self, timeout: Duration) {
+        const FULL_TIMEOUT_EVERY: u64 = 8;
         if let StreamState::Open(open) = &mut self.stream
-            && !(self.counters.silent_streams + 1).is_multiple_of(PATIENT_EVERY)
+            && !(self.counters.silent_streams + 1).is_multiple_of(FULL_TIMEOUT_EVERY)
         {
-            open.creates.first_patience = Some(patience.min(self.options.progress.patience));
+            open.creates.first_timeout = Some(timeout.min(self.options.progress.timeout));
         }
     }
 
@@ -452,7 +452,7 @@ impl WatcherGroup {
         open.reached = open.reached.max(current);
         // First, since a refusal has the id -1 too, and must take its request out of the queue.
         if response.created {
-            return self.create_answered(&response, now);
+            return self.create_response(&response, now);
         }
         // The id -1 stands for all watchers of the stream.
         if response.watch_id == -1 && response.events.is_empty() && !response.canceled {
@@ -476,7 +476,7 @@ impl WatcherGroup {
             self.counters.progress_notifications += u64::from(watcher.progress(current));
             return;
         }
-        // Before `receive` moves the cursor, by which the copy is filtered.
+        // Copy first: the cursor filters the copy, and `receive` moves the cursor.
         let copy = watcher.for_program(&response);
         match watcher.receive(response.events, response.fragment, &mut self.counters.stale_events) {
             Delivery::Done => copy.into_iter().for_each(|copy| watcher.buffer.response(copy)),
@@ -489,14 +489,14 @@ impl WatcherGroup {
     /// Handles a requested progress notification, which is for all watchers of the stream.
     fn progress_notified(&mut self, current: Revision, cluster: u64, now: Instant) {
         let StreamState::Open(open) = &mut self.stream else { return };
-        open.progress.answered(now, &mut self.random);
+        open.progress.notified(now, &mut self.random);
         // Old versions let the notification overtake events (etcd issue 15220), which the cursor would then skip.
-        let trusted = open.version.is_some_and(ServerVersion::answers_progress_in_order);
+        let trusted = open.version.is_some_and(ServerVersion::sends_progress_in_order);
         self.counters.untrusted_notifications += u64::from(!trusted);
         // etcd may send a progress notification after the response to a later create request. It doesn't cover that
         // watcher.
         for asked in self.watchers.values().filter_map(|watcher| watcher.requests_if_created_before(current)) {
-            open.progress.answers_after(asked);
+            open.progress.notified_after(asked);
         }
         let mut replaced = Vec::new();
         for (id, watcher) in &mut self.watchers {
@@ -532,7 +532,7 @@ impl WatcherGroup {
     /// Handles the cancellation of a watcher by the server.
     fn cancelled(&mut self, id: WatcherId, response: &WatchResponse, now: Instant) {
         if response.compact_revision > 0 {
-            // etcd answers no progress request of the stream until the client cancels it too.
+            // etcd ignores all progress requests of the stream until the client cancels it too.
             self.cancel_on_server(id, Phase::Active(response.watch_id));
         } else if let StreamState::Open(open) = &mut self.stream {
             open.ids.remove(&response.watch_id);
@@ -580,7 +580,7 @@ impl WatcherGroup {
         }
     }
 
-    /// Cancels a watcher on the server. If its creation is still pending, it is cancelled after the answer.
+    /// Cancels a watcher on the server. If its creation is still pending, it is cancelled after the response.
     fn cancel_on_server(&mut self, id: WatcherId, phase: Phase) {
         let StreamState::Open(open) = &mut self.stream else { return };
         if phase == Phase::Creating {
@@ -658,10 +658,10 @@ impl WatcherGroup {
     }
 
     /// Handles the response to a create request. Responses are matched by order, since a refusal has no id.
-    fn create_answered(&mut self, response: &WatchResponse, now: Instant) {
+    fn create_response(&mut self, response: &WatchResponse, now: Instant) {
         let StreamState::Open(open) = &mut self.stream else { return };
-        let Some(slot) = open.creates.answered() else {
-            return self.replace_stream(ErrorKind::Protocol, "an answer to a create that was never sent", now);
+        let Some(slot) = open.creates.acknowledged() else {
+            return self.replace_stream(ErrorKind::Protocol, "a response to a create that was never sent", now);
         };
         let refused = response.canceled || response.compact_revision > 0;
         match slot {

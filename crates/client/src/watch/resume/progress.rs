@@ -11,13 +11,14 @@ use crate::transport::Random;
 pub(crate) struct ProgressOptions {
     /// Mean time between two requests, randomized by up to a sixth.
     pub(crate) interval: Duration,
-    /// Time until an unanswered request is repeated. A silent stream is pinged after as long, and has as long to answer.
-    pub(crate) patience: Duration,
+    /// Time until a pending request is repeated. It also limits the silence before a ping, and the wait for its
+    /// response.
+    pub(crate) timeout: Duration,
 }
 
 impl Default for ProgressOptions {
     fn default() -> ProgressOptions {
-        ProgressOptions { interval: Duration::from_secs(30), patience: Duration::from_secs(10) }
+        ProgressOptions { interval: Duration::from_secs(30), timeout: Duration::from_secs(10) }
     }
 }
 
@@ -27,22 +28,22 @@ pub(crate) struct Progress {
     options: ProgressOptions,
     /// Time of the next request.
     due: Instant,
-    /// True while a request is unanswered.
+    /// True while a request is pending.
     is_waiting: bool,
     /// Number of progress requests on this stream.
     requests: u64,
-    /// The newest progress notification answers this request or a later one. Some requests are never answered.
-    answered: u64,
+    /// The newest progress notification responds to this request or a later one. Servers ignore some requests.
+    notified: u64,
 }
 
 impl Progress {
     pub(crate) fn new(options: ProgressOptions, now: Instant, random: &mut Random) -> Progress {
-        Progress { options, due: now + options.pause(random), is_waiting: false, requests: 0, answered: 0 }
+        Progress { options, due: now + options.pause(random), is_waiting: false, requests: 0, notified: 0 }
     }
 
-    /// Records the answer to a progress request.
-    pub(crate) fn answered(&mut self, now: Instant, random: &mut Random) {
-        self.answered += 1;
+    /// Records the response to a progress request.
+    pub(crate) fn notified(&mut self, now: Instant, random: &mut Random) {
+        self.notified += 1;
         self.due = now + self.options.pause(random);
         self.is_waiting = false;
     }
@@ -52,22 +53,22 @@ impl Progress {
         self.requests
     }
 
-    /// Records that the newest progress notification answers a later request than the first `requests` ones.
-    pub(crate) fn answers_after(&mut self, requests: u64) {
-        self.answered = self.answered.max(requests + 1);
+    /// Records that the newest progress notification responds to a later request than the first `requests` ones.
+    pub(crate) fn notified_after(&mut self, requests: u64) {
+        self.notified = self.notified.max(requests + 1);
     }
 
-    /// Returns whether the newest progress notification certainly answers a later request than the first `requests`
+    /// Returns whether the newest progress notification certainly responds to a later request than the first `requests`
     /// ones.
-    pub(crate) fn is_answered_after(&self, requests: u64) -> bool {
-        self.answered > requests
+    pub(crate) fn is_notified_after(&self, requests: u64) -> bool {
+        self.notified > requests
     }
 
-    /// Records a request. Those of the program don't postpone the repetition of an earlier one.
+    /// Records a request. The program's requests don't postpone the repetition of an earlier one.
     pub(crate) fn asked(&mut self, now: Instant) {
         self.requests += 1;
         if !self.is_waiting || self.due <= now {
-            self.due = now + self.options.patience;
+            self.due = now + self.options.timeout;
             self.is_waiting = true;
         }
     }
@@ -96,7 +97,7 @@ mod tests {
             let now = progress.wake_at();
             progress.asked(now);
             assert_eq!(progress.wake_at(), now + Duration::from_secs(10));
-            progress.answered(now, &mut random);
+            progress.notified(now, &mut random);
         }
         let mean_s = (progress.wake_at() - start).as_secs_f64() / 20.0;
         assert!((25.0..35.0).contains(&mean_s), "{mean_s}");

@@ -38,16 +38,18 @@ impl ServerVersion {
         }
     }
 
-    /// Returns whether the answer to a progress request is reliable. Before 3.4.25 and 3.5.8 etcd could send it ahead
+    /// Returns whether the response to a progress request is reliable. Before 3.4.25 and 3.5.8 etcd could send it ahead
     /// of events at or below its revision (etcd issue 15220).
-    pub(crate) fn answers_progress_in_order(self) -> bool {
+    pub(crate) fn sends_progress_in_order(self) -> bool {
         self.has(&[(4, 25), (5, 8)])
     }
 
     /// Returns a known watch bug of this version that clients can't work around.
     pub(crate) fn flaw(self) -> Option<&'static str> {
-        if !self.answers_progress_in_order() {
-            Some("progress notes can be ahead of events and are not relied on, and events can be lost by a compaction")
+        if !self.sends_progress_in_order() {
+            Some(
+                "progress notifications can be ahead of events and are not relied on, and events can be lost by a compaction",
+            )
         } else if !self.has(&[(4, 36), (5, 18)]) {
             // Three bugs, the last of which is fixed in these versions.
             Some("events can be lost by a compaction")
@@ -83,7 +85,7 @@ mod tests {
 
     #[test]
     fn old_servers_are_known_by_their_version() {
-        let trusted = |text| ServerVersion::parse(text).is_some_and(ServerVersion::answers_progress_in_order);
+        let trusted = |text| ServerVersion::parse(text).is_some_and(ServerVersion::sends_progress_in_order);
         for text in ["3.4.25", "3.4.44", "3.5.8", "3.5.31", "3.6.0", "3.7.3", "4.0.0", "3.5.9-rc.1"] {
             assert!(trusted(text), "{text}");
         }

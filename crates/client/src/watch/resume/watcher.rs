@@ -66,7 +66,7 @@ pub(crate) enum Start {
     After(Revision),
 }
 
-/// Distance between a watcher's start and the store's revision. Servers don't answer progress requests while a watcher
+/// Distance between a watcher's start and the store's revision. Servers ignore progress requests while a watcher
 /// of the stream is behind or starts in the future, so such watchers use separate streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Distance {
@@ -130,7 +130,7 @@ pub(crate) enum Phase {
 pub(crate) struct Creation {
     /// Number of progress requests that the stream had sent before.
     pub(crate) requests: u64,
-    /// Revision of the store when the server created the watcher; `None` until the server has answered.
+    /// Revision of the store when the server created the watcher; `None` until the server has responded.
     pub(crate) revision: Option<Revision>,
 }
 
@@ -228,7 +228,7 @@ impl Watcher {
         })
     }
 
-    /// Checks that an answer comes from the same cluster as the previous ones.
+    /// Checks that a response comes from the same cluster as the previous ones.
     pub(crate) fn check_cluster(&mut self, cluster: u64) -> Result<(), Error> {
         self.cluster.check(cluster)
     }
@@ -245,7 +245,7 @@ impl Watcher {
             return Err(Error::history_reset(self.cluster.id(), text));
         }
         // "Now" becomes a revision before the first create request. If the server chose the start and the stream broke
-        // before its answer, the next request would start later, and miss the events in between.
+        // before its response, the next request would start later, and miss the events in between.
         if self.next.is_none() {
             self.next = Some(current.next());
             self.buffer.set_start(current);
@@ -269,7 +269,7 @@ impl Watcher {
         self.distance != Distance::Near
     }
 
-    /// Returns a response without the events that were delivered before, if the program wants it and it has news.
+    /// Returns a response without the events that were delivered before, if the program wants it and anything is left.
     pub(crate) fn for_program(&self, response: &WatchResponse) -> Option<WatchResponse> {
         let mut copy = self.spec.responses.then(|| response.clone())?;
         copy.events.retain(|event| event.kv.as_ref().map(|kv| revision(kv.mod_revision)) >= self.next);
@@ -367,7 +367,7 @@ impl Watcher {
 
     /// Returns whether the newest progress notification is certainly newer than the watcher, and thus covers it.
     pub(crate) fn is_covered_by(&self, progress: &Progress) -> bool {
-        progress.is_answered_after(self.creation.requests)
+        progress.is_notified_after(self.creation.requests)
     }
 
     fn reached(&mut self, revision: Revision) {

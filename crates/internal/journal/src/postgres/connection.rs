@@ -21,7 +21,8 @@ use super::login::{LoggedIn, Wire};
 use super::socket::Address;
 use crate::{DatabaseError, ErrorKind};
 
-/// The beginning of every statement. Pgpool-II then sends it to the primary, and other members recognize the session.
+/// A prefix for every statement. It makes Pgpool-II send the statement to the primary, and lets other members recognize
+/// the session.
 pub(crate) const MARK: &str = "/*NO LOAD BALANCE*/ /* stentor */ ";
 
 /// A parameter of a statement.
@@ -79,15 +80,15 @@ pub(crate) fn get<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, D
     row.try_get(column).map_err(error::from_statement)
 }
 
-/// The source and the receiver of a cluster's notifications.
+/// A cluster's channel for `LISTEN` and `NOTIFY`, and the signals that its notifications trigger.
 #[derive(Default)]
 pub(crate) struct Hints {
-    /// The cluster's channel of `NOTIFY`. A payload is a position, or `@` and a member that has mail.
+    /// Name of the channel. A payload is either a position, or `@` and the id of a member that has new messages.
     pub(crate) channel: String,
     pub(crate) sender: watch::Sender<u64>,
     /// The member of the last exchange.
     pub(crate) member: AtomicI64,
-    pub(crate) doorbell: Notify,
+    pub(crate) new_messages: Notify,
 }
 
 /// A connection after the login. Dropping it closes its socket at once.
@@ -101,8 +102,8 @@ pub(crate) struct Connection {
     was_wait_cancelled: Arc<AtomicBool>,
     /// True if the tables were checked, and no statement has missed anything since.
     pub(crate) has_tables: bool,
-    /// When the other sessions were last surveyed through this connection.
-    pub(crate) surveyed_at: Option<Instant>,
+    /// When the other sessions were last swept through this connection.
+    pub(crate) swept_at: Option<Instant>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -118,7 +119,7 @@ impl Connection {
             prepared: None,
             was_wait_cancelled,
             has_tables: false,
-            surveyed_at: None,
+            swept_at: None,
             _task: AbortOnDropHandle::new(task),
         }
     }
@@ -132,7 +133,7 @@ impl Connection {
         self.prepared.is_some()
     }
 
-    /// From now on, the server parses and plans each statement only once.
+    /// Uses prepared statements from now on. Call it only if the connection has a session of its own.
     pub(crate) fn prepare_statements(&mut self) {
         self.prepared = Some(BTreeMap::new());
     }
@@ -190,7 +191,7 @@ async fn serve(mut wire: Wire, hints: Arc<Hints>, was_wait_cancelled: Arc<Atomic
                 if let Ok(position) = hint.payload().parse() {
                     hints.sender.send_replace(position);
                 } else if hint.payload() == format!("@{}", hints.member.load(Ordering::Relaxed)) {
-                    hints.doorbell.notify_one();
+                    hints.new_messages.notify_one();
                 }
             }
             Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {
@@ -210,7 +211,8 @@ async fn serve(mut wire: Wire, hints: Arc<Hints>, was_wait_cancelled: Arc<Atomic
     }
 }
 
-/// This warning has no code of its own, and its text depends on the server's language.
+/// Recognizes the warning that a wait for the standby was cancelled. It has no code of its own, and its text depends on
+/// the server's language.
 fn is_cancelled_wait(notice: &DbError) -> bool {
     notice.routine() == Some("SyncRepWaitForLSN") || notice.message().contains("synchronous replication")
 }

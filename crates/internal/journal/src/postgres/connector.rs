@@ -29,7 +29,7 @@ pub(crate) struct Connector {
     pub(crate) cluster: String,
     pub(crate) hints: Arc<Hints>,
     pub(crate) accepts_no_fsync: AtomicBool,
-    /// Tells the sessions of this member from those of others.
+    /// Random number that distinguishes the sessions of this member from those of others.
     id: u32,
     /// Never held while another lock is taken.
     last_used: Mutex<Option<LastUsed>>,
@@ -39,18 +39,18 @@ pub(crate) struct Connector {
 /// What a connection is for. A member has at most one of each.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Exchanges, mail and notifications.
+    /// Exchanges, messages and notifications.
     Exchanges = 1,
     /// All other calls.
-    Upkeep = 2,
+    Maintenance = 2,
 }
 
-/// The address of the latest connection. The next one tries it first, or last if calls have failed there: a deposed
-/// primary accepts connections and writes, and only never confirms them.
+/// The address of the latest connection. The next connection tries it first, or last if calls have failed there: a
+/// deposed primary accepts connections and writes, but never confirms them.
 #[derive(Clone)]
 struct LastUsed {
     address: Address,
-    /// Number of failed calls since the last exchange. Each gives the other addresses more time.
+    /// Number of failed calls since the last confirmed exchange. Each lengthens the head start of the other addresses.
     failures: u32,
 }
 
@@ -82,7 +82,7 @@ impl Search<'_> {
     /// Limits the time of a step, and records its error.
     async fn step<T>(&self, host: &Host, step: impl Future<Output = Result<T, DatabaseError>>) -> Result<T, ()> {
         let limit = self.settings.connect_timeout;
-        let late = |_| Err(DatabaseError::new(ErrorKind::Unreachable, format!("no answer within {limit:?}")));
+        let late = |_| Err(DatabaseError::new(ErrorKind::Unreachable, format!("no response within {limit:?}")));
         timeout(limit, step)
             .await
             .unwrap_or_else(late)
@@ -135,13 +135,13 @@ impl Connector {
         Err(DatabaseError::new(ErrorKind::NotDurable, advice))
     }
 
-    /// Creates the database, through the one that every server has for such tasks.
+    /// Creates the database, through a connection to the maintenance database `postgres`.
     pub(crate) async fn create_database(&self) -> Result<(), DatabaseError> {
         let mut settings = self.settings.clone();
         let name = std::mem::replace(&mut settings.database, "postgres".to_owned());
         let create = async {
-            let mut connection = self.find(&settings, Purpose::Upkeep).await?;
-            Sessions::default().tend(&mut connection, &self.tag(Purpose::Upkeep)).await?;
+            let mut connection = self.find(&settings, Purpose::Maintenance).await?;
+            Sessions::default().sweep_if_due(&mut connection, &self.tag(Purpose::Maintenance)).await?;
             schema::create_database(&connection, &name).await
         };
         create.await.map_err(|error| match error.kind {
@@ -213,7 +213,7 @@ impl Connector {
             return Err(DatabaseError::new(ErrorKind::Refused, advice));
         }
 
-        // A pooler would pass the state of the session on to other clients.
+        // The process ids match only without a pooler. Behind one, session settings would leak to other clients.
         if process == Some(get(&server, "process")?) {
             let listen = (purpose == Purpose::Exchanges).then(|| format!("LISTEN {}", self.hints.channel));
             connection.run_script(&[statements::SESSION, &listen.unwrap_or_default()].concat()).await?;
@@ -228,7 +228,7 @@ impl Connector {
         Ok(connection)
     }
 
-    /// This is no error, since the storage may be replicated, and the standbys only serve reads.
+    /// Logs a warning if no standby is synchronous. That isn't an error, since the storage itself may be replicated.
     async fn warn_of_asynchronous_replication(&self, connection: &mut Connection) {
         let row = connection.query_one(statements::IS_ASYNCHRONOUS, &[]).await;
         let is_asynchronous = row.and_then(|row| get(&row, "is_asynchronous")).unwrap_or(false);
@@ -246,7 +246,7 @@ impl Connector {
 #[derive(Default)]
 pub(crate) struct Slot {
     idle: Option<Connection>,
-    /// Outlasts a call that is dropped, so that it gets past hosts that don't answer.
+    /// The attempt to connect outlives a dropped call, so that it eventually gets past unresponsive hosts.
     connecting: Option<AbortOnDropHandle<Result<Connection, DatabaseError>>>,
 }
 
@@ -286,7 +286,7 @@ pub(crate) struct InUse<'a> {
 }
 
 impl InUse<'_> {
-    /// Keeps the connection for the next call, unless another one might do better. Returns `result`.
+    /// Keeps the connection for the next call, unless the error suggests reconnecting. Returns `result`.
     pub(crate) fn finish<T>(self, result: Result<T, DatabaseError>) -> Result<T, DatabaseError> {
         use ErrorKind::{Full, Incomplete, Missing, NotDurable, Unreachable};
 
@@ -297,7 +297,7 @@ impl InUse<'_> {
                 connection.has_tables &= result.is_ok();
                 slot.idle = Some(connection);
             }
-            // A single reset says nothing against the server.
+            // An idle connection that was reset doesn't count against the server.
             Some(Unreachable) => outcome.has_failed = !is_reused,
             Some(_) => {}
         }

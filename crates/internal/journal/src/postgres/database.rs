@@ -1,4 +1,4 @@
-//! The calls of [`Database`].
+//! Implements [`Database`] with the statements of `statements.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,25 +16,25 @@ use super::connector::{Connector, Purpose, Slot};
 use super::sessions::Sessions;
 use super::settings::Settings;
 use super::{schema, statements};
-use crate::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Place, Presence, Reply, Snapshot};
+use crate::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Place, Response, Snapshot};
 
-/// The second connection is closed after it wasn't used for so long.
+/// Idle time after which the maintenance connection is closed.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-/// Maximum number of rows and pieces that one call deletes. Each row or piece may have megabytes.
+/// Maximum number of rows and chunks that one call deletes. Each row or chunk may have megabytes.
 const TRIM_ROWS: i64 = 256;
-const TRIM_PIECES: i64 = 32;
+const TRIM_CHUNKS: i64 = 32;
 
 /// The journal of one cluster in PostgreSQL.
 ///
-/// It has one connection for exchanges and mail, and a second one while other calls are made. Dropping a call closes its
-/// connection, and the next connection ends its session. Calls need a tokio runtime.
+/// It has one connection for exchanges and messages, and opens a second one for all other calls (maintenance). Dropping
+/// a call closes its connection, and the next connection ends the abandoned session. Calls need a tokio runtime.
 pub struct Postgres {
     connector: Arc<Connector>,
     sessions: Sessions,
-    /// Lock order: this, then `others`.
+    /// Lock order: this, then `maintenance`.
     exchanges: Mutex<Slot>,
     /// The connection for all other calls, and the start time of its latest call.
-    others: Mutex<(Slot, Option<Instant>)>,
+    maintenance: Mutex<(Slot, Option<Instant>)>,
 }
 
 /// A cluster that has a journal in the database.
@@ -42,7 +42,7 @@ pub struct Postgres {
 pub struct ClusterInfo {
     /// Name of the cluster.
     pub name: String,
-    /// True if a member has found that confirmed rows are missing, or if the head is.
+    /// True if a member has found that confirmed rows are missing, or if the head is missing.
     pub is_lost: bool,
     /// Number of its stored rows.
     pub rows: u64,
@@ -58,10 +58,16 @@ impl Postgres {
         let key = hash.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
         let hints = Hints { channel: format!("stentor_{key:016x}"), ..Hints::default() };
         let connector = Arc::new(Connector::new(settings, cluster, hints));
-        Postgres { connector, sessions: Sessions::default(), exchanges: Mutex::default(), others: Mutex::default() }
+        Postgres {
+            connector,
+            sessions: Sessions::default(),
+            exchanges: Mutex::default(),
+            maintenance: Mutex::default(),
+        }
     }
 
-    /// Sets whether to use a server whose setting `fsync` is off. By default, that fails with [`ErrorKind::NotDurable`].
+    /// Sets whether to use a server whose setting `fsync` is off. By default, that fails with
+    /// [`ErrorKind::NotDurable`].
     #[must_use]
     pub fn accept_no_fsync(self, accepts: bool) -> Postgres {
         self.connector.accepts_no_fsync.store(accepts, Ordering::Relaxed);
@@ -87,22 +93,23 @@ impl Postgres {
         Value::Text(&self.connector.cluster)
     }
 
-    /// Waits for the first connection. Closes the second one if it is idle, or may still lead to a former primary.
-    async fn first_slot(&self) -> MutexGuard<'_, Slot> {
+    /// Locks the connection for exchanges. Closes the maintenance connection if it is idle, or may still lead to a
+    /// former primary.
+    async fn exchange_slot(&self) -> MutexGuard<'_, Slot> {
         let slot = self.exchanges.lock().await;
-        if let Ok(mut others) = self.others.try_lock()
-            && others.1.is_some_and(|used| !slot.is_connected() || used.elapsed() > IDLE_TIME)
+        if let Ok(mut maintenance) = self.maintenance.try_lock()
+            && maintenance.1.is_some_and(|used| !slot.is_connected() || used.elapsed() > IDLE_TIME)
         {
-            *others = Default::default();
+            *maintenance = Default::default();
         }
         slot
     }
 
-    /// Runs a statement on the second connection.
+    /// Runs a statement on the maintenance connection.
     async fn query(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
-        let (slot, used) = &mut *self.others.lock().await;
+        let (slot, used) = &mut *self.maintenance.lock().await;
         *used = Some(Instant::now());
-        self.query_in(slot, Purpose::Upkeep, sql, values).await
+        self.query_in(slot, Purpose::Maintenance, sql, values).await
     }
 
     async fn query_in(
@@ -120,10 +127,10 @@ impl Postgres {
         call.finish(rows)
     }
 
-    /// Precedes each call, and usually does nothing.
+    /// Ends abandoned sessions and checks the tables, if either is due. Runs before each call.
     async fn prepare(&self, connection: &mut Connection, purpose: Purpose) -> Result<(), DatabaseError> {
         // This comes first, since abandoned sessions may have locked the tables.
-        self.sessions.tend(connection, &self.connector.tag(purpose)).await?;
+        self.sessions.sweep_if_due(connection, &self.connector.tag(purpose)).await?;
         if !connection.has_tables {
             schema::check(connection).await?;
             connection.has_tables = true;
@@ -133,12 +140,12 @@ impl Postgres {
 
     /// Creates the tables, and the database if that is missing too.
     async fn create_tables(&self) -> Result<(), DatabaseError> {
-        let (slot, _) = &mut *self.others.lock().await;
-        match slot.take(&self.connector, Purpose::Upkeep).await.and_then(|call| call.finish(Ok(()))) {
+        let (slot, _) = &mut *self.maintenance.lock().await;
+        match slot.take(&self.connector, Purpose::Maintenance).await.and_then(|call| call.finish(Ok(()))) {
             Err(error) if error.kind == ErrorKind::Missing => self.connector.create_database().await?,
             connected => connected?,
         }
-        let call = slot.take(&self.connector, Purpose::Upkeep).await?;
+        let call = slot.take(&self.connector, Purpose::Maintenance).await?;
         let created = schema::create(&call.connection).await;
         call.finish(created)
     }
@@ -149,14 +156,14 @@ impl Postgres {
         self.query(sql, &values).await?.first().map_or(Ok(false), |row| Ok(number(row, "changed")? > 0))
     }
 
-    async fn exchange_on(&self, connection: &mut Connection, exchange: &Exchange) -> Result<Reply, DatabaseError> {
+    async fn exchange_on(&self, connection: &mut Connection, exchange: &Exchange) -> Result<Response, DatabaseError> {
         self.prepare(connection, Purpose::Exchanges).await?;
         let append = exchange.append.as_ref();
         let values = [
             self.cluster(),
             id(exchange.member),
-            count(exchange.turn),
-            Value::Bytes(&exchange.note),
+            count(exchange.sequence),
+            Value::Bytes(&exchange.status),
             Value::Flag(append.is_some()),
             id(append.map_or(0, |append| append.server)),
             count(append.map_or(0, |append| append.batch.digest % Place::MODULUS)),
@@ -168,28 +175,29 @@ impl Postgres {
         self.connector.check_fsync(get(&row, "has_fsync")?)?;
         let head = head(&row)?;
         if !get::<bool>(&row, "is_stored")? {
-            return Err(DatabaseError::new(ErrorKind::Other, "another call has changed the presence of this member"));
+            return Err(DatabaseError::new(ErrorKind::Other, "another call has changed the heartbeat of this member"));
         }
-        // Only now: a statement that has stored nothing waits for no standby, so a deposed primary answers it too.
+        // This must follow the check above. A statement that has stored nothing doesn't wait for the standby, so it
+        // succeeds on a deposed primary too.
         self.connector.confirmed();
-        if get(&row, "has_mail")? {
-            self.doorbell().notify_one();
+        if get(&row, "has_messages")? {
+            self.new_messages().notify_one();
         }
-        let mut reply = Reply {
+        let mut response = Response {
             server: number(&row, "server")?,
             head,
             has_appended: get(&row, "has_appended")?,
             rows: Vec::new(),
-            present: present(&row)?,
+            heartbeats: heartbeats(&row)?,
         };
-        let head = &reply.head;
-        if reply.has_appended && append.is_some_and(|append| append.wakes_others) {
+        let head = &response.head;
+        if response.has_appended && append.is_some_and(|append| append.notifies_peers) {
             let channel = &self.connector.hints.channel;
             let position = head.end.position.to_string();
             connection.post(statements::NOTIFY, &[Value::Text(channel), Value::Text(&position)]);
         }
         // The commit has confirmed the rows up to its head. Read them afterwards, while no lock is held.
-        let last = head.end.position.saturating_sub(reply.has_appended.into());
+        let last = head.end.position.saturating_sub(response.has_appended.into());
         if last > exchange.after && exchange.max_rows > 0 {
             let values = [
                 self.cluster(),
@@ -202,48 +210,47 @@ impl Postgres {
             ];
             for row in connection.query(statements::READ_ROWS, &values).await? {
                 // Another server may lack rows, or have others. That says nothing about the journal.
-                if number(&row, "server")? != reply.server {
-                    let advice =
-                        "another server has answered a read: make the pooler send all statements to the primary";
+                if number(&row, "server")? != response.server {
+                    let advice = "another server has served a read: make the pooler send all statements to the primary";
                     return Err(DatabaseError::new(ErrorKind::Other, advice));
                 }
                 if let Some(data) = get::<Option<&[u8]>>(&row, "data")? {
-                    reply.rows.push(crate::Row {
+                    response.rows.push(crate::Row {
                         place: place(&row, "position", "checksum")?,
                         data: Bytes::copy_from_slice(data),
                     });
                 }
             }
         }
-        Ok(reply)
+        Ok(response)
     }
 }
 
 impl Database for Postgres {
-    fn exchange(&self, exchange: Exchange) -> Call<'_, Reply> {
+    fn exchange(&self, exchange: Exchange) -> Call<'_, Response> {
         Box::pin(async move {
-            let mut slot = self.first_slot().await;
+            let mut slot = self.exchange_slot().await;
             self.connector.hints.member.store(exchange.member.cast_signed(), Ordering::Relaxed);
             let mut call = slot.take(&self.connector, Purpose::Exchanges).await?;
-            let reply = self.exchange_on(&mut call.connection, &exchange).await;
-            call.finish(reply)
+            let response = self.exchange_on(&mut call.connection, &exchange).await;
+            call.finish(response)
         })
     }
 
-    fn swap_mail(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>> {
+    fn send_and_receive(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>> {
         Box::pin(async move {
-            let (receivers, mail): (Vec<_>, Vec<_>) =
-                outgoing.into_iter().map(|(to, mail)| (to.cast_signed(), mail)).unzip();
+            let (receivers, messages): (Vec<_>, Vec<_>) =
+                outgoing.into_iter().map(|(to, messages)| (to.cast_signed(), messages)).unzip();
             let channel = Value::Text(&self.connector.hints.channel);
-            let values = [self.cluster(), id(member), Value::Numbers(&receivers), Value::Blobs(&mail), channel];
-            let mut slot = self.first_slot().await;
-            let rows = self.query_in(&mut slot, Purpose::Exchanges, statements::SWAP_MAIL, &values).await?;
+            let values = [self.cluster(), id(member), Value::Numbers(&receivers), Value::Blobs(&messages), channel];
+            let mut slot = self.exchange_slot().await;
+            let rows = self.query_in(&mut slot, Purpose::Exchanges, statements::SEND_AND_RECEIVE, &values).await?;
             rows.iter().map(|row| bytes(row, "data")).collect()
         })
     }
 
-    fn doorbell(&self) -> &Notify {
-        &self.connector.hints.doorbell
+    fn new_messages(&self) -> &Notify {
+        &self.connector.hints.new_messages
     }
 
     fn warning(&self) -> Option<String> {
@@ -293,17 +300,17 @@ impl Database for Postgres {
         Box::pin(async move { self.change(statements::START_SNAPSHOT, &[id(snapshot)]).await.map(drop) })
     }
 
-    fn write_piece(&self, snapshot: u64, number: u32, data: Bytes) -> Call<'_, ()> {
+    fn write_chunk(&self, snapshot: u64, number: u32, data: Bytes) -> Call<'_, ()> {
         Box::pin(async move {
             let values = [id(snapshot), count(number.into()), Value::Bytes(&data)];
-            self.change(statements::WRITE_PIECE, &values).await.map(drop)
+            self.change(statements::WRITE_CHUNK, &values).await.map(drop)
         })
     }
 
-    fn read_piece(&self, snapshot: u64, number: u32) -> Call<'_, Option<Bytes>> {
+    fn read_chunk(&self, snapshot: u64, number: u32) -> Call<'_, Option<Bytes>> {
         Box::pin(async move {
             let values = [self.cluster(), id(snapshot), count(number.into())];
-            self.query(statements::READ_PIECE, &values).await?.first().map(|row| bytes(row, "data")).transpose()
+            self.query(statements::READ_CHUNK, &values).await?.first().map(|row| bytes(row, "data")).transpose()
         })
     }
 
@@ -313,7 +320,7 @@ impl Database for Postgres {
                 id(snapshot.id),
                 count(snapshot.place.position),
                 count(snapshot.place.checksum),
-                count(snapshot.pieces.into()),
+                count(snapshot.chunks.into()),
                 Value::Bytes(&snapshot.summary),
             ];
             self.change(statements::PUBLISH_SNAPSHOT, &values).await
@@ -322,7 +329,7 @@ impl Database for Postgres {
 
     fn trim(&self, through: u64) -> Call<'_, bool> {
         Box::pin(async move {
-            let values = [self.cluster(), count(through), Value::Number(TRIM_ROWS), Value::Number(TRIM_PIECES)];
+            let values = [self.cluster(), count(through), Value::Number(TRIM_ROWS), Value::Number(TRIM_CHUNKS)];
             self.query(statements::TRIM, &values).await?.first().map_or(Ok(false), |row| get(row, "has_more"))
         })
     }
@@ -358,7 +365,7 @@ fn head(row: &Row) -> Result<Head, DatabaseError> {
         Some(id) => Some(Snapshot {
             id: id.cast_unsigned(),
             place: place(row, "snapshot_position", "snapshot_checksum")?,
-            pieces: number(row, "snapshot_pieces")?.try_into().unwrap_or(u32::MAX),
+            chunks: number(row, "snapshot_chunks")?.try_into().unwrap_or(u32::MAX),
             summary: bytes(row, "snapshot_summary")?,
         }),
         None => None,
@@ -366,9 +373,10 @@ fn head(row: &Row) -> Result<Head, DatabaseError> {
     Ok(Head { label: bytes(row, "label")?, end: place(row, "position", "checksum")?, is_lost, snapshot })
 }
 
-fn present(row: &Row) -> Result<Vec<Presence>, DatabaseError> {
+fn heartbeats(row: &Row) -> Result<Vec<Heartbeat>, DatabaseError> {
     let members = get::<Option<Vec<i64>>>(row, "members")?.unwrap_or_default();
-    let notes = get::<Option<Vec<&[u8]>>>(row, "notes")?.unwrap_or_default();
-    let presence = |(member, note)| Presence { member: i64::cast_unsigned(member), note: Bytes::copy_from_slice(note) };
-    Ok(members.into_iter().zip(notes).map(presence).collect())
+    let statuses = get::<Option<Vec<&[u8]>>>(row, "statuses")?.unwrap_or_default();
+    let heartbeat =
+        |(member, status)| Heartbeat { member: i64::cast_unsigned(member), status: Bytes::copy_from_slice(status) };
+    Ok(members.into_iter().zip(statuses).map(heartbeat).collect())
 }

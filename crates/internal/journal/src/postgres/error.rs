@@ -7,7 +7,7 @@ use std::io;
 use crate::{DatabaseError, ErrorKind};
 use rustls::CertificateError;
 
-/// An error with a message that includes it.
+/// An error with advice. The message already includes that of the source.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 struct Explained {
@@ -41,9 +41,7 @@ pub(crate) fn from_io(error: io::Error) -> DatabaseError {
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
             "`sslrootcert` must have the authority of the server's certificate"
         }
-        Some(rustls::Error::InvalidCertificate(CertificateError::Other(other)))
-            if other.0.downcast_ref() == Some(&webpki::Error::UnsupportedCertVersion) =>
-        {
+        Some(refusal) if stentor_proto::tls::is_version_1(refusal) => {
             "the server's certificate has X.509 version 1; sign it again, with a subjectAltName"
         }
         _ => return DatabaseError::new(kind_of_io(&error), error),

@@ -8,7 +8,7 @@ use tokio_postgres::config::{SslMode as ClientSslMode, SslNegotiation};
 use tokio_postgres::{Client, Config};
 
 use super::settings::{Host, Settings, SslMode};
-use super::socket::{Address, AsItIs, Socket};
+use super::socket::{Address, NoHandshake, Socket};
 use super::{error, tls};
 use crate::{DatabaseError, ErrorKind};
 
@@ -24,7 +24,7 @@ pub(crate) struct LoggedIn {
     pub(crate) is_encrypted: bool,
 }
 
-/// Has no time limit. `application` names the session.
+/// Connects and logs in, without a timeout. `application` becomes the session's `application_name`.
 pub(crate) async fn log_in(
     settings: &Settings,
     host: &Host,
@@ -47,7 +47,7 @@ pub(crate) async fn log_in(
     let mut attempt = Attempt { config, host, address, is_tls_required: mode >= SslMode::Require, has_used_tls: false };
     let first = attempt.run(tls.clone().filter(|_| mode != SslMode::Allow)).await;
     let Err(refusal) = first else { return first };
-    // The server, or with the second code a pooler, may accept only the other kind of connection.
+    // The server (28000) or a pooler (08P01) may require TLS, or forbid it.
     let may_depend_on_tls = match error::sqlstate(&refusal) {
         Some(code) => matches!(code, "28000" | "08P01"),
         None => refusal.kind == ErrorKind::Refused,
@@ -96,10 +96,10 @@ impl Attempt<'_> {
                 b'N' => {
                     return Err(DatabaseError::new(ErrorKind::Refused, "`sslmode` requires TLS, which is off there"));
                 }
-                _ => return Err(DatabaseError::new(ErrorKind::Unreachable, "it doesn't answer like PostgreSQL")),
+                _ => return Err(DatabaseError::new(ErrorKind::Unreachable, "it doesn't respond like PostgreSQL")),
             }
         }
-        let connected = self.config.connect_raw(socket, AsItIs).await;
+        let connected = self.config.connect_raw(socket, NoHandshake).await;
         let (client, wire) = connected.map_err(|error| error::from_client(error, ErrorKind::Refused))?;
         Ok(LoggedIn { client, wire, is_encrypted: self.has_used_tls })
     }
@@ -109,7 +109,7 @@ impl Attempt<'_> {
 pub(crate) async fn announced_process(client: &Client) -> Option<i32> {
     // tokio-postgres reveals it only in the message `CancelRequest`: length, code, process id and key.
     let (writer, mut reader) = tokio::io::duplex(512);
-    client.cancel_token().cancel_query_raw(Socket::plain(Box::new(writer)), AsItIs).await.ok()?;
+    client.cancel_token().cancel_query_raw(Socket::plain(Box::new(writer)), NoHandshake).await.ok()?;
     reader.read_u64().await.ok()?;
     reader.read_i32().await.ok()
 }

@@ -5,10 +5,10 @@ use super::error;
 use crate::{DatabaseError, ErrorKind};
 
 /// Version of the tables, as in `stentor_version`.
-const VERSION: i32 = 2;
+const VERSION: i32 = 3;
 
-/// The tables. No indexed column ever changes, so updates add nothing to an index. Mail is worthless after seconds, so
-/// it bypasses the WAL.
+/// The tables. No indexed column ever changes, so updates add nothing to an index. Messages are worthless after
+/// seconds, so their table is unlogged.
 const TABLES: &str = r#"
     SET LOCAL lock_timeout = '5s';
     CREATE TABLE stentor_version (version integer PRIMARY KEY);
@@ -22,14 +22,14 @@ const TABLES: &str = r#"
         snapshot_id bigint,
         snapshot_position bigint,
         snapshot_checksum bigint,
-        snapshot_pieces bigint,
+        snapshot_chunks bigint,
         snapshot_summary bytea
     );
     CREATE TABLE stentor_members (
         cluster text COLLATE "C",
         member bigint,
-        turn bigint NOT NULL,
-        note bytea NOT NULL,
+        sequence bigint NOT NULL,
+        status bytea NOT NULL,
         PRIMARY KEY (cluster, member)
     );
     CREATE TABLE stentor_rows (
@@ -39,24 +39,27 @@ const TABLES: &str = r#"
         data bytea NOT NULL,
         PRIMARY KEY (cluster, position)
     );
-    CREATE TABLE stentor_pieces (
+    CREATE TABLE stentor_chunks (
         cluster text COLLATE "C",
         snapshot bigint,
         number bigint,
         data bytea NOT NULL,
         PRIMARY KEY (cluster, snapshot, number)
     );
-    CREATE UNLOGGED TABLE stentor_mail (cluster text COLLATE "C" NOT NULL, member bigint NOT NULL, data bytea NOT NULL)
-        WITH (vacuum_truncate = false, toast.vacuum_truncate = false);
-    CREATE INDEX ON stentor_mail (cluster, member);
-    INSERT INTO stentor_version VALUES (2);
+    CREATE UNLOGGED TABLE stentor_messages (
+        cluster text COLLATE "C" NOT NULL,
+        member bigint NOT NULL,
+        data bytea NOT NULL
+    ) WITH (vacuum_truncate = false, toast.vacuum_truncate = false);
+    CREATE INDEX ON stentor_messages (cluster, member);
+    INSERT INTO stentor_version VALUES (3);
 "#;
 
-/// Settings of the storage:
+/// Storage parameters:
 ///
-/// - Free space in each page lets the rows that every exchange updates stay there.
+/// - Free space in each page lets the updates of every exchange stay in that page (HOT updates).
 /// - Compressing data that lives for minutes would cost more than all the rest.
-/// - Vacuum must keep up with the deletes. It must not shorten the files, for which it locks out all members.
+/// - Vacuum must keep up with the deletes. It must not truncate the files, which takes a lock that blocks all members.
 const TUNING: &str = "
     ALTER TABLE stentor_heads SET (fillfactor = 50, vacuum_truncate = false);
     ALTER TABLE stentor_members SET (fillfactor = 50, vacuum_truncate = false);
@@ -64,7 +67,7 @@ const TUNING: &str = "
         toast_tuple_target = 8160, autovacuum_vacuum_cost_limit = 2000,
         vacuum_truncate = false, toast.vacuum_truncate = false
     );
-    ALTER TABLE stentor_pieces ALTER data SET STORAGE EXTERNAL, SET (
+    ALTER TABLE stentor_chunks ALTER data SET STORAGE EXTERNAL, SET (
         autovacuum_vacuum_cost_limit = 2000, vacuum_truncate = false, toast.vacuum_truncate = false
     );
 ";
@@ -72,8 +75,9 @@ const TUNING: &str = "
 /// Describes the durable tables. A restore adds the primary key of each after its data.
 const CATALOG: &str = "
     SELECT count(*) = 0 AS is_missing, count(indrelid) = 5 AS is_complete,
+        count(indrelid) FILTER (WHERE name = 'version') = 1 AS has_version,
         min(relname::text) FILTER (WHERE relpersistence <> 'p') AS unlogged
-    FROM unnest(ARRAY['version', 'heads', 'members', 'rows', 'pieces']) AS name
+    FROM unnest(ARRAY['version', 'heads', 'members', 'rows', 'chunks']) AS name
         JOIN pg_class ON pg_class.oid = to_regclass('stentor_' || name)
         LEFT JOIN pg_index ON indrelid = pg_class.oid AND indisprimary";
 
@@ -87,7 +91,7 @@ pub(crate) async fn create_database(connection: &Connection, name: &str) -> Resu
     unless_duplicate(connection.run_script(&format!(r#"CREATE DATABASE "{}""#, name.replace('"', r#""""#))).await)
 }
 
-/// Accepts that another command has created the same at the same time.
+/// Ignores the error if a concurrent command has created the same object.
 fn unless_duplicate(created: Result<(), DatabaseError>) -> Result<(), DatabaseError> {
     match created {
         Err(error) if matches!(error::sqlstate(&error), Some("23505" | "42P04" | "42P07" | "42710")) => Ok(()),
@@ -102,6 +106,17 @@ pub(crate) async fn check(connection: &mut Connection) -> Result<(), DatabaseErr
     if get(&catalog, "is_missing")? {
         return Err(DatabaseError::new(ErrorKind::Missing, "Stentor's tables don't exist"));
     }
+    // The version comes first: another one may have other tables, which would look like an unfinished restore.
+    if get(&catalog, "has_version")? {
+        match get(&connection.query_one("SELECT max(version) FROM stentor_version", &[]).await?, "max")? {
+            None => return incomplete("stentor_version is empty"),
+            Some(VERSION) => {}
+            Some(version) => {
+                let advice = format!("its tables have version {version}, and this release of Stentor needs {VERSION}");
+                return Err(DatabaseError::new(ErrorKind::Refused, advice));
+            }
+        }
+    }
     if !get::<bool>(&catalog, "is_complete")? {
         return incomplete("some tables or their primary keys are missing");
     }
@@ -109,12 +124,5 @@ pub(crate) async fn check(connection: &mut Connection) -> Result<(), DatabaseErr
         let advice = format!("a table is unlogged: run `ALTER TABLE {table} SET LOGGED`");
         return Err(DatabaseError::new(ErrorKind::NotDurable, advice));
     }
-    match get(&connection.query_one("SELECT max(version) FROM stentor_version", &[]).await?, "max")? {
-        None => incomplete("stentor_version is empty"),
-        Some(VERSION) => Ok(()),
-        Some(version) => {
-            let advice = format!("its tables have version {version}, and this release of Stentor needs {VERSION}");
-            Err(DatabaseError::new(ErrorKind::Refused, advice))
-        }
-    }
+    Ok(())
 }

@@ -1,7 +1,7 @@
 //! Ends the sessions that members have abandoned, and finds the one that holds back vacuum.
 //!
-//! No timeout of PostgreSQL ends a commit that waits for the standby, even after its client has left. Before version 17,
-//! none ends a statement whose final `Sync` message never arrives either. Both keep their locks.
+//! No timeout of PostgreSQL ends a commit that waits for the standby, even after its client has left. Before version
+//! 17, none ends a statement whose final `Sync` message never arrives either. Both keep their locks.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
@@ -13,18 +13,18 @@ use tracing::{info, warn};
 use super::connection::{Connection, MARK, Value, get};
 use crate::{DatabaseError, ErrorKind};
 
-/// Time between two surveys through one connection. Each new one begins with a survey, so a member that has waited in
-/// vain for a lock makes one at once.
+/// Time between two sweeps on one connection. A new connection begins with a sweep, so a member whose wait for a lock
+/// has timed out sweeps at once.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Parameters: the tag of this connection, whether it is direct, [`MARK`], and `next_xid` of the previous survey.
+/// Parameters: the tag of this connection, whether it is direct, [`MARK`], and `next_xid` of the previous sweep.
 ///
-/// A session is abandoned if it is a predecessor of this connection, or if it is a member's and has waited for too long:
-/// a second for its client after it has written, ten within any statement, or a minute between statements. A mistake
-/// only fails one call. The idle sessions of a pooler belong to nobody.
+/// A session is abandoned if it is a predecessor of this connection, or if it belongs to a member and has waited for
+/// too long: one second for its client after a write, ten seconds within any statement, or a minute between statements.
+/// Ending a live session by mistake only fails one call. The idle sessions of a pooler are left alone.
 ///
-/// A transaction holds back vacuum if it is older than the previous survey, and than a thousand others.
-const SURVEY: &str = r#"
+/// A transaction holds back vacuum if it began before the previous sweep, and at least a thousand transactions ago.
+const SWEEP: &str = r#"
     WITH sessions AS (
         SELECT *, now() - state_change AS waited, wait_event_type IS NOT DISTINCT FROM 'Client' AS awaits_client,
             strpos(application_name, $1) > 0 AS is_own,
@@ -62,14 +62,14 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// Makes a survey if one is due. `tag` is in the names of the connection and of its predecessors. Fails only if the
-    /// connection does.
-    pub(crate) async fn tend(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
-        if connection.surveyed_at.is_some_and(|at| at.elapsed() < INTERVAL) {
+    /// Ends abandoned sessions if a sweep is due. `tag` is in the `application_name` of this connection and of its
+    /// predecessors. Fails only if the connection fails.
+    pub(crate) async fn sweep_if_due(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
+        if connection.swept_at.is_some_and(|at| at.elapsed() < INTERVAL) {
             return Ok(());
         }
-        connection.surveyed_at = Some(Instant::now());
-        match self.survey(connection, tag).await {
+        connection.swept_at = Some(Instant::now());
+        match self.sweep(connection, tag).await {
             Err(error) if error.kind == ErrorKind::Unreachable => return Err(error),
             Err(error) if !self.has_failed.swap(true, Ordering::Relaxed) => {
                 warn!(error = %error.cause, "can't end abandoned sessions of PostgreSQL, so they may block writes");
@@ -79,10 +79,10 @@ impl Sessions {
         Ok(())
     }
 
-    async fn survey(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
+    async fn sweep(&self, connection: &mut Connection, tag: &str) -> Result<(), DatabaseError> {
         let previous = Value::Number(self.next_xid.load(Ordering::Relaxed));
         let values = [Value::Text(tag), Value::Flag(connection.is_direct()), Value::Text(MARK), previous];
-        for row in connection.query(SURVEY, &values).await? {
+        for row in connection.query(SWEEP, &values).await? {
             self.next_xid.store(get(&row, "next_xid")?, Ordering::Relaxed);
             self.report(get(&row, "holder")?);
             let Some(process) = get::<Option<i32>>(&row, "pid")? else { continue };

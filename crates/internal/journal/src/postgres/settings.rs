@@ -38,8 +38,8 @@ const KEYWORDS: &[(&str, &str)] = &[
     ("gssencmode", "PGGSSENCMODE"),
 ];
 
-/// Keywords that have nothing to change: there is one writable host, no text, and every call has a time limit. Some
-/// tune pgx, the driver of kine.
+/// Keywords that are accepted and ignored, since only one host is writable, values are binary, and every call has a
+/// timeout. Some of them tune pgx, the driver that kine uses.
 const WITHOUT_EFFECT: &[&str] = &[
     "client_encoding",
     "default_query_exec_mode",
@@ -258,7 +258,8 @@ impl File {
         let Some(path) = &self.path else { return Ok(None) };
         let absent = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::PermissionDenied];
         match std::fs::read(path) {
-            // The home of a service is often missing or closed. A file that exists but can't be read is an error.
+            // The home directory of a service is often missing or inaccessible. A file that exists but can't be read is
+            // an error.
             Err(error) if self.is_default && absent.contains(&error.kind()) && !path.exists() => Ok(None),
             read => read.map(Some).map_err(|error| self.unusable(error)),
         }
@@ -273,13 +274,15 @@ pub(crate) fn invalid(keyword: &'static str, expected: &str) -> SettingsError {
     SettingsError::Value { keyword, expected: expected.to_owned() }
 }
 
-/// Returns whether a value has swallowed a password, as in `host=a;password=b` or `dbname=postgres://a:b@c`.
+/// Returns whether a wrong separator has made a password part of a value, as in `host=a;password=b` or
+/// `dbname=postgres://a:b@c`.
 fn may_hold_password(value: &str) -> bool {
     value.contains("://") || value.to_ascii_lowercase().contains("password=")
 }
 
-/// Returns whether an unknown keyword is passed on as a setting of the session, as kine does. The server refuses unknown
-/// ones only after the login, and quotes them. That is too late for those about security, and for parts of a password.
+/// Returns whether an unknown keyword is passed on as a setting of the session, as kine does. The server refuses
+/// unknown ones only after the login, and quotes them. That is too late for those about security, and for parts of a
+/// password.
 fn is_server_setting(keyword: &str, may_be_secret: bool) -> bool {
     let keyword = keyword.to_ascii_lowercase();
     let is_common = ["search_path", "timezone", "datestyle", "role", "jit"].contains(&&*keyword);

@@ -56,9 +56,9 @@ impl Socket {
 }
 
 /// Tells tokio-postgres that a socket needs no further handshake.
-pub(crate) struct AsItIs;
+pub(crate) struct NoHandshake;
 
-impl TlsConnect<Socket> for AsItIs {
+impl TlsConnect<Socket> for NoHandshake {
     type Stream = Socket;
     type Error = io::Error;
     type Future = Ready<io::Result<Socket>>;

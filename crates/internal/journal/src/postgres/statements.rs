@@ -1,10 +1,11 @@
 //! The SQL of each call. `$1` is the name of the cluster.
 //!
-//! Each transaction is one statement with a small result, so the server holds no lock for a round trip. It only
-//! commits once the last byte of the request has arrived, though: see `sessions.rs`.
+//! Each transaction is one statement with a small result, so the server holds no lock across a round trip. It commits
+//! only once the last byte of the request has arrived, though: see `sessions.rs`.
 
-/// The first part of every statement that writes, which each of its writes joins. Whatever the settings of the user, the
-/// database or a pooler's session are, the commit then waits for the standby and warns if that wait is cancelled.
+/// The start of every statement that writes. Each write joins `settings`, so that it is evaluated. The commit then
+/// waits for the standby, and warns if that wait is cancelled, whatever the defaults of the user, the database or a
+/// pooler's session are.
 ///
 /// A commit keeps its locks while it waits, even after its member has left. Without `lock_timeout`, the retries would
 /// queue behind it until the server has no connections left.
@@ -26,7 +27,8 @@ macro_rules! server {
 
 /// Completes a statement whose part `changed` returns the rows that it has changed. The result is their number.
 ///
-/// A transaction that writes nothing waits for no standby. What it has seen is then confirmed by another write.
+/// A transaction that writes nothing doesn't wait for the standby. So if no row has changed, a dummy write confirms
+/// that what the statement read is replicated.
 macro_rules! changing {
     ($parts:literal) => {
         concat!(
@@ -50,34 +52,34 @@ pub(crate) const IS_ASYNCHRONOUS: &str = "
     SELECT current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication)
         AS is_asynchronous";
 
-/// Settings of a session that no pooler shares. A plan that was made for an empty table must still use the index when the
-/// table has grown, and the server must notice within seconds that a member's machine is gone.
+/// Settings of a session that no pooler shares. A plan that was made for an empty table must still use the index when
+/// the table has grown, and the server must notice within seconds that a member's machine is gone.
 pub(crate) const SESSION: &str = "
     SET default_transaction_isolation = 'read committed';
     SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; SET jit = off;
     SET tcp_keepalives_idle = 5; SET tcp_keepalives_interval = 1; SET tcp_keepalives_count = 3;
     SET tcp_user_timeout = 8000;";
 
-/// Parameters: member, turn, note, whether to append, server, digest, data, whether to list the members, whether to
-/// look for mail.
+/// Parameters: member, sequence number, status, whether to append, server, digest, data, whether to list the members,
+/// whether to look for messages.
 ///
-/// The presence is written only if it is still as this statement sees it. So if an earlier exchange of the member
-/// commits meanwhile, whose row this one couldn't report, this one fails.
+/// The heartbeat is updated only if it hasn't changed since the statement began. So this exchange fails if an earlier
+/// one of the same member commits meanwhile, whose row it couldn't report.
 ///
-/// A presence would make a restore of its table fail. So there must be a head, a version and a primary key; pg_dump
-/// restores the last two after all other data.
+/// Inserting a heartbeat during a restore would make the restore fail. So the insert requires a head, a version and a
+/// primary key; pg_dump restores the last two after all other data.
 pub(crate) const EXCHANGE: &str = concat!(
     with_settings!(),
     "found AS (
         SELECT * FROM stentor_heads WHERE cluster = $1
     ), seen AS (
-        SELECT turn FROM stentor_members m, found WHERE m.cluster = $1 AND member = $2
+        SELECT sequence FROM stentor_members m, found WHERE m.cluster = $1 AND member = $2
     ), updated AS (
-        UPDATE stentor_members m SET turn = $3, note = $4 FROM settings, seen
-        WHERE m.cluster = $1 AND m.member = $2 AND m.turn = seen.turn AND m.turn < $3
-        RETURNING seen.turn AS previous
+        UPDATE stentor_members m SET sequence = $3, status = $4 FROM settings, seen
+        WHERE m.cluster = $1 AND m.member = $2 AND m.sequence = seen.sequence AND m.sequence < $3
+        RETURNING seen.sequence AS previous
     ), inserted AS (
-        INSERT INTO stentor_members (cluster, member, turn, note)
+        INSERT INTO stentor_members (cluster, member, sequence, status)
         SELECT $1, $2, $3, $4 FROM settings, found
         WHERE NOT EXISTS (SELECT FROM seen) AND EXISTS (SELECT FROM stentor_version)
         ON CONFLICT (cluster, member) DO NOTHING RETURNING member
@@ -91,21 +93,22 @@ pub(crate) const EXCHANGE: &str = concat!(
     )
     SELECT EXISTS (SELECT FROM updated) OR EXISTS (SELECT FROM inserted) AS is_stored, ",
     server!(),
-    " AS server, current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync, members, notes, has_appended,
-        $10 AND EXISTS (SELECT FROM stentor_mail WHERE cluster = $1 AND member = $2) AS has_mail,
+    " AS server, current_setting('fsync', true) IS DISTINCT FROM 'off' AS has_fsync, members, statuses, has_appended,
+        $10 AND EXISTS (SELECT FROM stentor_messages WHERE cluster = $1 AND member = $2) AS has_messages,
         label, position, checksum, is_lost,
-        snapshot_id, snapshot_position, snapshot_checksum, snapshot_pieces, snapshot_summary
+        snapshot_id, snapshot_position, snapshot_checksum, snapshot_chunks, snapshot_summary
     FROM (
-        SELECT array_agg(member) AS members, array_agg(note) AS notes FROM stentor_members WHERE $9 AND cluster = $1
-    ) present LEFT JOIN (
+        SELECT array_agg(member) AS members, array_agg(status) AS statuses
+        FROM stentor_members WHERE $9 AND cluster = $1
+    ) heartbeats LEFT JOIN (
         SELECT true AS has_appended, * FROM advanced
         UNION ALL
         SELECT false, * FROM found WHERE NOT EXISTS (SELECT FROM advanced)
     ) head ON true"
 );
 
-/// Parameters: the position before the first row, that of the last one, the most rows and bytes, and the label and
-/// position of the snapshot that an exchange has seen. Finds nothing if one of these two has changed since.
+/// Parameters: the position before the first row, that of the last row, the maximum numbers of rows and bytes, and the
+/// label and snapshot position that the exchange saw. Returns no data if either of the last two has changed since.
 ///
 /// If it finds nothing, the result is one row with only the server.
 pub(crate) const READ_ROWS: &str = concat!(
@@ -120,27 +123,27 @@ pub(crate) const READ_ROWS: &str = concat!(
     ORDER BY position"
 );
 
-/// Parameters: member, receivers, their mail, channel. The commit waits neither for the disk nor for the standby.
-pub(crate) const SWAP_MAIL: &str = "
+/// Parameters: member, receivers, their messages, channel. The commit waits neither for the disk nor for the standby.
+pub(crate) const SEND_AND_RECEIVE: &str = "
     WITH settings AS (
         SELECT set_config('synchronous_commit', 'off', true), set_config('lock_timeout', '1s', true)
     ), sent AS (
-        INSERT INTO stentor_mail (cluster, member, data)
+        INSERT INTO stentor_messages (cluster, member, data)
         SELECT $1, receiver, data FROM settings, unnest($3, $4) AS outgoing (receiver, data)
         WHERE EXISTS (SELECT FROM stentor_members WHERE cluster = $1 AND member = receiver)
         RETURNING pg_notify($5, '@' || member)::text
     )
-    DELETE FROM stentor_mail USING settings WHERE cluster = $1 AND member = $2 RETURNING data";
+    DELETE FROM stentor_messages USING settings WHERE cluster = $1 AND member = $2 RETURNING data";
 
-/// Parameters, without the cluster: channel and position. A commit that notifies holds a lock of the whole server, so
-/// this isn't a part of the append, whose commit is slow.
+/// Parameters, without the cluster: channel and position. A commit that notifies holds a server-wide lock, so this is
+/// separate from the append, whose commit is slow.
 pub(crate) const NOTIFY: &str = "SELECT set_config('lock_timeout', '100ms', true), pg_notify($1, $2)";
 
-/// Parameter: member. Also deletes mail that has arrived while earlier members were removed.
+/// Parameter: member. Also deletes messages that arrived while their receivers were being removed.
 pub(crate) const FORGET: &str = changing!(
     "changed AS (DELETE FROM stentor_members USING settings WHERE cluster = $1 AND member = $2 RETURNING 1),
-    old_mail AS (
-        DELETE FROM stentor_mail USING settings
+    old_messages AS (
+        DELETE FROM stentor_messages USING settings
         WHERE cluster = $1 AND member NOT IN (SELECT member FROM stentor_members WHERE cluster = $1 AND member <> $2)
     )"
 );
@@ -150,7 +153,7 @@ pub(crate) const CREATE: &str = changing!(
     "changed AS (
         INSERT INTO stentor_heads (cluster, label) SELECT $1, $2 FROM settings
         WHERE NOT EXISTS (SELECT FROM stentor_rows WHERE cluster = $1)
-            AND NOT EXISTS (SELECT FROM stentor_pieces WHERE cluster = $1)
+            AND NOT EXISTS (SELECT FROM stentor_chunks WHERE cluster = $1)
             AND NOT EXISTS (SELECT FROM stentor_members WHERE cluster = $1)
         ON CONFLICT DO NOTHING RETURNING 1
     )"
@@ -159,16 +162,16 @@ pub(crate) const CREATE: &str = changing!(
 pub(crate) const DELETE: &str = changing!(
     "changed AS (DELETE FROM stentor_heads USING settings WHERE cluster = $1 RETURNING 1),
     old_rows AS (DELETE FROM stentor_rows USING changed WHERE cluster = $1),
-    old_pieces AS (DELETE FROM stentor_pieces USING changed WHERE cluster = $1)"
+    old_chunks AS (DELETE FROM stentor_chunks USING changed WHERE cluster = $1)"
 );
 
 /// Follows [`DELETE`], which can't see what was written while it waited for the head.
 pub(crate) const DELETE_REST: &str = changing!(
     "gone AS (SELECT FROM settings WHERE NOT EXISTS (SELECT FROM stentor_heads WHERE cluster = $1)),
     changed AS (DELETE FROM stentor_members USING gone WHERE cluster = $1 RETURNING 1),
-    old_mail AS (DELETE FROM stentor_mail USING gone WHERE cluster = $1),
+    old_messages AS (DELETE FROM stentor_messages USING gone WHERE cluster = $1),
     old_rows AS (DELETE FROM stentor_rows USING gone WHERE cluster = $1),
-    old_pieces AS (DELETE FROM stentor_pieces USING gone WHERE cluster = $1)"
+    old_chunks AS (DELETE FROM stentor_chunks USING gone WHERE cluster = $1)"
 );
 
 /// Parameter: label.
@@ -192,34 +195,36 @@ pub(crate) const START_SNAPSHOT: &str =
     changing!("changed AS (UPDATE stentor_heads SET draft = $2 FROM settings WHERE cluster = $1 RETURNING 1)");
 
 /// Parameters: id, number, data.
-pub(crate) const WRITE_PIECE: &str = changing!(
+pub(crate) const WRITE_CHUNK: &str = changing!(
     "changed AS (
-        INSERT INTO stentor_pieces (cluster, snapshot, number, data) SELECT $1, $2, $3, $4 FROM settings
+        INSERT INTO stentor_chunks (cluster, snapshot, number, data) SELECT $1, $2, $3, $4 FROM settings
         ON CONFLICT (cluster, snapshot, number) DO UPDATE SET data = excluded.data RETURNING 1
     )"
 );
 
 /// Parameters: id, number.
-pub(crate) const READ_PIECE: &str =
-    "SELECT data FROM stentor_pieces WHERE cluster = $1 AND snapshot = $2 AND number = $3";
+pub(crate) const READ_CHUNK: &str =
+    "SELECT data FROM stentor_chunks WHERE cluster = $1 AND snapshot = $2 AND number = $3";
 
-/// Parameters: id, position, checksum, number of pieces, summary.
+/// Parameters: id, position, checksum, number of chunks, summary.
 ///
-/// The head as this statement sees it counts as a row, since an append may move it on while this one waits for it.
+/// The place may also match the head as of the statement's start, since an append may advance the head while this
+/// statement waits for its lock.
 pub(crate) const PUBLISH_SNAPSHOT: &str = changing!(
     "changed AS (
         UPDATE stentor_heads
-        SET snapshot_id = $2, snapshot_position = $3, snapshot_checksum = $4, snapshot_pieces = $5, snapshot_summary = $6
+        SET snapshot_id = $2, snapshot_position = $3, snapshot_checksum = $4, snapshot_chunks = $5,
+            snapshot_summary = $6
         FROM settings
         WHERE cluster = $1 AND draft = $2 AND coalesce(snapshot_position, -1) < $3
-            AND (SELECT count(*) FROM stentor_pieces WHERE cluster = $1 AND snapshot = $2) = $5
+            AND (SELECT count(*) FROM stentor_chunks WHERE cluster = $1 AND snapshot = $2) = $5
             AND (EXISTS (SELECT FROM stentor_heads WHERE cluster = $1 AND position = $3 AND checksum = $4)
                 OR EXISTS (SELECT FROM stentor_rows WHERE cluster = $1 AND position = $3 AND checksum = $4))
         RETURNING 1
     )"
 );
 
-/// Parameters: the last position, the most rows, the most pieces.
+/// Parameters: the last position, the maximum number of rows, the maximum number of chunks.
 pub(crate) const TRIM: &str = concat!(
     with_settings!(),
     "head AS (
@@ -230,13 +235,13 @@ pub(crate) const TRIM: &str = concat!(
             WHERE cluster = $1 AND position <= $2 AND position < (SELECT snapshot_position FROM head)
             ORDER BY position LIMIT $3
         )) RETURNING 1
-    ), old_pieces AS (
-        DELETE FROM stentor_pieces USING settings WHERE cluster = $1 AND (snapshot, number) IN (
-            SELECT snapshot, number FROM stentor_pieces
+    ), old_chunks AS (
+        DELETE FROM stentor_chunks USING settings WHERE cluster = $1 AND (snapshot, number) IN (
+            SELECT snapshot, number FROM stentor_chunks
             WHERE cluster = $1 AND NOT EXISTS (SELECT FROM head WHERE snapshot IN (draft, snapshot_id)) LIMIT $4
         ) RETURNING 1
     )
-    SELECT (SELECT count(*) FROM old_rows) = $3 OR (SELECT count(*) FROM old_pieces) = $4 AS has_more"
+    SELECT (SELECT count(*) FROM old_rows) = $3 OR (SELECT count(*) FROM old_chunks) = $4 AS has_more"
 );
 
 /// Has no parameters. What is left of a cluster without a head counts as lost.
@@ -244,6 +249,6 @@ pub(crate) const CLUSTERS: &str = "
     SELECT cluster, coalesce(bool_or(is_lost), true) AS is_lost, sum(count) AS count, sum(bytes) AS bytes FROM (
         SELECT cluster, is_lost, 0 AS count, 0 AS bytes FROM stentor_heads
         UNION ALL SELECT cluster, NULL, 1, octet_length(data) FROM stentor_rows
-        UNION ALL SELECT cluster, NULL, 0, octet_length(data) FROM stentor_pieces
+        UNION ALL SELECT cluster, NULL, 0, octet_length(data) FROM stentor_chunks
         UNION ALL SELECT cluster, NULL, 0, 0 FROM stentor_members
     ) parts GROUP BY cluster ORDER BY cluster";

@@ -4,14 +4,13 @@ use std::io;
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
-use rustls::server::ParsedCertificate;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, InconsistentKeys, RootCertStore};
+use stentor_proto::tls::{Chain, Policy, Trust, server_verifier};
 use x509_parser::certificate::X509Certificate;
 
 use super::settings::{File, Host, SettingsError, SslMode, TlsSettings, invalid};
@@ -23,16 +22,13 @@ pub(crate) fn configure(settings: &TlsSettings, host: &Host) -> Result<Option<Ar
         return Ok(None);
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let verifier = Verifier {
-        trust: Trust::load(settings, &provider)?,
-        checks_name: settings.mode == SslMode::VerifyFull,
-        algorithms: provider.signature_verification_algorithms,
-    };
+    let verifier = server_verifier(trust(settings)?, LibpqPolicy(settings.mode), &provider);
+    let verifier = verifier.map_err(|error| settings.revoked.unusable(error))?;
     let identity = identity(settings, &provider)?;
     let versions = if settings.needs_tls13 { &[&rustls::version::TLS13][..] } else { rustls::ALL_VERSIONS };
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
     let builder = builder.map_err(|_| invalid("ssl_min_protocol_version", "a version that rustls supports"))?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match identity {
         Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
         None => builder.with_no_client_auth(),
@@ -69,112 +65,55 @@ fn identity(settings: &TlsSettings, provider: &CryptoProvider) -> Result<Option<
     Ok(Some(identity))
 }
 
-/// The authorities that must have signed the server's certificate.
-#[derive(Debug)]
-struct Trust {
-    certificates: Vec<CertificateDer<'static>>,
-    chains: Arc<WebPkiServerVerifier>,
-}
-
-impl Trust {
-    /// Returns `None` if any certificate is accepted. As in libpq, every mode uses a file of authorities that is there.
-    fn load(settings: &TlsSettings, provider: &Arc<CryptoProvider>) -> Result<Option<Trust>, SettingsError> {
-        let certificates = match &settings.authorities {
-            Some(file) => read_pem(file)?,
-            None => rustls_native_certs::load_native_certs().certs,
-        };
-        if certificates.is_empty() && settings.mode < SslMode::VerifyCa {
-            return Ok(None);
-        }
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().cloned());
-        if roots.is_empty() {
-            return Err(invalid("sslrootcert", "a file with the server's authority, or `system` if that trusts any"));
-        }
-        let chains = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider));
-        let chains = chains.with_crls(read_pem(&settings.revoked)?).build();
-        Ok(Some(Trust { certificates, chains: chains.map_err(|error| settings.revoked.unusable(error))? }))
+/// Returns `None` if any certificate is accepted. As in libpq, every mode uses a file of authorities that exists.
+fn trust(settings: &TlsSettings) -> Result<Option<Trust>, SettingsError> {
+    let certificates = match &settings.authorities {
+        Some(file) => read_pem(file)?,
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    if certificates.is_empty() && settings.mode < SslMode::VerifyCa {
+        return Ok(None);
     }
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates.iter().cloned());
+    if roots.is_empty() {
+        return Err(invalid("sslrootcert", "a file with the server's authority, or `system` if that trusts any"));
+    }
+    Ok(Some(Trust { roots, certificates, crls: read_pem(&settings.revoked)? }))
 }
 
-/// Follows libpq, which differs from etcd in each step: it accepts X.509 version 1 and common names, and trusts a listed
-/// certificate only if that is self-signed. So this can't be the verifier for members and clients.
+/// The rules in which libpq differs from etcd.
 #[derive(Debug)]
-struct Verifier {
-    trust: Option<Trust>,
-    checks_name: bool,
-    algorithms: WebPkiSupportedAlgorithms,
-}
+struct LibpqPolicy(SslMode);
 
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        further: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        use CertificateError::{NotValidForName, NotValidForNameContext};
-
-        let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+impl Policy for LibpqPolicy {
+    /// Trusts a listed certificate only if it is self-signed. `openssl req -x509` makes such certificates, which webpki
+    /// refuses since they are authorities.
+    fn check_chain(&self, certificate: &CertificateDer<'_>, chain: Chain) -> Result<(), rustls::Error> {
         let parsed = parse(certificate)?;
-        if trust.certificates.contains(certificate) && parsed.issuer().as_raw() == parsed.subject().as_raw() {
-            // `openssl req -x509` makes such certificates, which webpki refuses since they are authorities.
-            if !parsed.validity().is_valid() {
-                return Err(CertificateError::Expired.into());
-            }
-        } else {
-            match trust.chains.verify_server_cert(certificate, further, name, ocsp, now) {
-                // The name is checked last.
-                Ok(_) | Err(rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {}
-                Err(error) => return Err(error),
-            }
+        if !chain.is_listed || parsed.issuer().as_raw() != parsed.subject().as_raw() {
+            return chain.verified;
         }
-        if self.checks_name && !has_only_common_name(&parsed, &name.to_str()) {
-            verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
-        }
-        Ok(ServerCertVerified::assertion())
+        if parsed.validity().is_valid() { Ok(()) } else { Err(CertificateError::Expired.into()) }
     }
 
-    fn verify_tls12_signature(
+    /// Only `verify-full` checks the name, and it also accepts a common name.
+    fn waives_name(&self, certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+        self.0 != SslMode::VerifyFull
+            || parse(certificate).is_ok_and(|parsed| has_only_common_name(&parsed, &name.to_str()))
+    }
+
+    /// Also reads certificates of X.509 version 1, which the commands in PostgreSQL's manual make.
+    fn public_key<'a>(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let key = public_key(certificate)?;
-        let key = webpki::RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
-        let mut algorithms = of_scheme.flat_map(|(_, algorithms)| *algorithms);
-        if algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok()) {
-            Ok(HandshakeSignatureValid::assertion())
-        } else {
-            Err(CertificateError::BadSignature.into())
-        }
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        certificate: &'a CertificateDer<'_>,
+    ) -> Result<Option<SubjectPublicKeyInfoDer<'a>>, CertificateError> {
+        Ok(Some(parse(certificate)?.tbs_certificate.subject_pki.raw.into()))
     }
 }
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
     x509_parser::parse_x509_certificate(certificate).map(|(_, parsed)| parsed).or(Err(CertificateError::BadEncoding))
-}
-
-/// Unlike webpki, also reads certificates of X.509 version 1, which the commands in PostgreSQL's manual make.
-fn public_key<'a>(certificate: &'a CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'a>, CertificateError> {
-    Ok(parse(certificate)?.tbs_certificate.subject_pki.raw.into())
 }
 
 /// Returns whether a certificate has no alternative names, and a common name that matches `host`.

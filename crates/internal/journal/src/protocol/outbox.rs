@@ -1,4 +1,4 @@
-//! Entries on their way into the journal.
+//! Proposed entries that wait for the next batch.
 
 use bytes::Bytes;
 
@@ -30,12 +30,12 @@ impl Outbox {
         self.bytes = self.entries.iter().map(Bytes::len).sum();
     }
 
-    /// Removes what goes into the next batch.
+    /// Removes all entries, for the next batch.
     pub(super) fn take(&mut self) -> Vec<Bytes> {
         std::mem::take(self).entries
     }
 
-    /// Takes back the entries of a batch that will never be in the journal.
+    /// Requeues the entries of a batch that will never be in the journal, ahead of newer ones.
     pub(super) fn put_back(&mut self, entries: Vec<Bytes>) {
         self.bytes += entries.iter().map(Bytes::len).sum::<usize>();
         self.entries.splice(..0, entries);

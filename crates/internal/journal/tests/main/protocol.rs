@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_harness::database::Tables;
-use stentor_journal::{Cursor, Exchange, Fault, Label, News, Options, Other, Protocol, Reply, Snapshot};
+use stentor_journal::{Cursor, Exchange, Fault, Label, Options, Peer, Protocol, Ready, Response, Snapshot};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
@@ -39,7 +39,7 @@ impl World {
     fn add(&mut self) -> usize {
         let member = self.members.len() as u64;
         let is_bookkeeping = |entry: &Bytes| entry == "bookkeeping";
-        let options = Options { member, election_timeout: TIMEOUT, heartbeat: 2 * STEP, is_bookkeeping };
+        let options = Options { member, election_timeout: TIMEOUT, heartbeat_interval: 2 * STEP, is_bookkeeping };
         let protocol = Protocol::new(options, LABEL, Cursor::default());
         self.members.push(Member { protocol, applied: Vec::new(), fault: None });
         self.members.len() - 1
@@ -63,22 +63,22 @@ impl World {
         self.members[member].protocol.begin(self.now, payload.into())
     }
 
-    fn finish(&mut self, member: usize, reply: Reply) -> News {
+    fn finish(&mut self, member: usize, response: Response) -> Ready {
         let member = &mut self.members[member];
-        let news = member.protocol.finish(self.now, reply).unwrap_or_else(|fault| {
+        let ready = member.protocol.finish(self.now, response).unwrap_or_else(|fault| {
             member.fault = Some(fault);
-            News::default()
+            Ready::default()
         });
-        for row in &news.rows {
+        for row in &ready.rows {
             member.applied.extend(row.entries.iter().map(|entry| (row.cursor.term, entry.clone())));
         }
-        news
+        ready
     }
 
-    fn exchange(&mut self, member: usize) -> News {
+    fn exchange(&mut self, member: usize) -> Ready {
         let exchange = self.begin(member);
-        let reply = self.tables.exchange(self.server, exchange).unwrap();
-        self.finish(member, reply)
+        let response = self.tables.exchange(self.server, exchange).unwrap();
+        self.finish(member, response)
     }
 
     fn write(&mut self, member: usize, entry: &'static str) {
@@ -179,7 +179,7 @@ fn an_abandoned_entry_is_never_appended() {
     world.exchange(1);
     world.protocol(1).retain(&|_| false);
     world.write(1, "b");
-    world.tables.present.remove(&1);
+    world.tables.heartbeats.remove(&1);
     assert!(!world.tables.exchange(1, late).unwrap().has_appended);
     world.protocol(1).propose("c".into());
     world.run(&[0, 1], TIMEOUT);
@@ -192,8 +192,8 @@ fn a_row_after_missed_rows_is_read_later() {
     world.write(0, "a");
     world.protocol(1).propose("b".into());
     let exchange = Exchange { max_rows: 0, ..world.begin(1) };
-    let reply = world.tables.exchange(1, exchange).unwrap();
-    assert!(world.finish(1, reply).rows.is_empty() && !world.protocol(1).is_idle());
+    let response = world.tables.exchange(1, exchange).unwrap();
+    assert!(world.finish(1, response).rows.is_empty() && !world.protocol(1).is_idle());
     world.run(&[1], STEP);
     assert_eq!(world.applied(1), ["a", "b"]);
 }
@@ -205,9 +205,9 @@ fn a_silent_leader_is_replaced_and_its_entries_get_the_new_term() {
     assert_eq!(world.leadership(1), (2, Some(0)));
     world.run(&[1, 2], TIMEOUT);
     assert_eq!([1, 2].map(|member| world.leadership(member)), [(3, Some(1)); 2]);
-    assert!(!world.protocol(1).others()[&0].is_gone);
+    assert!(!world.protocol(1).peers()[&0].is_gone);
     world.run(&[1, 2], 4 * TIMEOUT);
-    assert!(world.protocol(1).others()[&0].is_gone);
+    assert!(world.protocol(1).peers()[&0].is_gone);
     world.write(0, "revoke");
     assert_eq!((world.members[0].applied[0].0, world.leadership(0)), (3, (3, Some(1))));
 }
@@ -220,13 +220,13 @@ fn an_outage_ends_the_term_but_makes_nobody_look_dead() {
         assert!(member.protocol.tick(world.now) && member.protocol.leader().is_none());
     }
     world.exchange(1);
-    assert!(world.protocol(1).others()[&0].is_active);
+    assert!(world.protocol(1).peers()[&0].is_active);
     world.write(0, "revoke");
     assert_eq!((world.members[0].applied[0].0, world.leadership(0)), (3, (3, Some(0))));
 }
 
 #[test]
-fn a_long_wait_for_vouchers_ends_the_term() {
+fn a_long_wait_for_verification_ends_the_term() {
     let mut world = World::new(2);
     world.server = 2;
     world.run(&[0], 2 * TIMEOUT);
@@ -249,8 +249,8 @@ fn a_database_that_refuses_only_appends_is_not_hammered_and_ends_the_term() {
                 assert!(appends < 50);
                 world.members[0].protocol.fail(world.now);
             } else {
-                let reply = world.tables.exchange(1, exchange).unwrap();
-                world.finish(0, reply);
+                let response = world.tables.exchange(1, exchange).unwrap();
+                world.finish(0, response);
             }
         }
         assert!(world.protocol(0).is_failing());
@@ -276,7 +276,7 @@ fn leadership_is_passed_on_without_a_timeout() {
 }
 
 #[test]
-fn a_paused_member_reads_nothing_and_loses_its_office() {
+fn a_paused_member_reads_nothing_and_loses_its_leadership() {
     let mut world = World::new(2);
     world.protocol(0).set_paused(true);
     world.write(1, "a");
@@ -290,11 +290,11 @@ fn a_paused_member_reads_nothing_and_loses_its_office() {
 #[test]
 fn the_time_of_a_payload_is_bounded() {
     let mut world = World::new(2);
-    // The bounds are unknown until several notes were seen.
+    // The bounds are unknown until several statuses were seen.
     world.run(&[0, 1], TIMEOUT);
     for _ in 0..20 {
         world.run(&[0, 1], STEP);
-        let Other { payload, written, .. } = world.protocol(0).others()[&1].clone();
+        let Peer { payload, written, .. } = world.protocol(0).peers()[&1].clone();
         let (written, at) =
             (written.unwrap(), Duration::from_millis(str::from_utf8(&payload).unwrap().parse().unwrap()));
         assert!(written.start <= at && at <= written.end && written.end - written.start <= TIMEOUT / 2, "{written:?}");
@@ -302,16 +302,16 @@ fn the_time_of_a_payload_is_bounded() {
 }
 
 #[test]
-fn nobody_appends_or_reads_on_a_new_server_before_all_have_vouched() {
+fn nobody_appends_or_reads_on_a_new_server_before_all_have_verified_it() {
     for (running, wait) in [(&[0, 1][..], TIMEOUT / 2), (&[0][..], 4 * TIMEOUT)] {
         let mut world = World::new(2);
         world.server = 2;
         world.write(0, "a");
         world.run(&[0], TIMEOUT);
-        assert_eq!((world.applied(0).len(), world.exchange(0).horizon), (0, None));
+        assert_eq!((world.applied(0).len(), world.exchange(0).read_position), (0, None));
         world.run(running, wait);
         assert_eq!(world.applied(0), ["a"]);
-        assert!(world.exchange(0).horizon.is_some());
+        assert!(world.exchange(0).read_position.is_some());
     }
 }
 
@@ -422,7 +422,7 @@ fn a_member_behind_the_trimmed_rows_continues_after_the_snapshot() {
     let cursor = world.protocol(0).cursor();
     world.write(0, "c");
     world.tables.draft = Some(7);
-    assert!(world.tables.publish_snapshot(Snapshot { id: 7, place: cursor.place, pieces: 0, summary: Bytes::new() }));
+    assert!(world.tables.publish_snapshot(Snapshot { id: 7, place: cursor.place, chunks: 0, summary: Bytes::new() }));
     world.tables.trim(u64::MAX);
     world.run(&[1], TIMEOUT / 2);
     assert!(world.protocol(1).needs_snapshot() && !world.protocol(1).takes_entries());
@@ -440,9 +440,9 @@ fn a_claim_that_is_lost_before_anyone_has_read_it_is_repeated() {
     world.write(1, "a");
     // Only the member with the claim remains, and it hasn't read the row before its own.
     let exchange = Exchange { max_rows: 0, ..world.begin(0) };
-    let reply = world.tables.exchange(world.server, exchange).unwrap();
-    assert!(reply.has_appended);
-    world.finish(0, reply);
+    let response = world.tables.exchange(world.server, exchange).unwrap();
+    assert!(response.has_appended);
+    world.finish(0, response);
     (world.tables, world.server) = (backup, 2);
     world.run(&[0], 10 * TIMEOUT);
     assert!(matches!(world.leadership(0), (3.., Some(0))), "{:?}", world.leadership(0));

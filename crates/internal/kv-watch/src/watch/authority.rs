@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use stentor_node::Local;
+use stentor_node::LocalState;
 use stentor_proto::{EtcdError, KeyInterval};
 use stentor_state::Caller;
 use stentor_state::auth::Request;
-use stentor_watch::Authority;
+use stentor_watch::engine::Authority;
 
 /// Optional extension of watch requests, to which the service reports its watchers. A call can have any number of them.
 pub trait WatchAudit: Send + Sync {
@@ -17,7 +17,7 @@ pub trait WatchAudit: Send + Sync {
 
 /// Checks the permissions of a client in the newest state of this member, or at the source if there is one.
 pub struct ClientAuthority {
-    local: Arc<Local>,
+    local: Arc<LocalState>,
     caller: Caller,
     /// Decision of the source, which replaces this member's.
     source: Option<Arc<dyn Authority>>,
@@ -26,12 +26,12 @@ pub struct ClientAuthority {
 
 impl ClientAuthority {
     /// Creates the authority for the watchers of `caller`.
-    pub fn new(local: Arc<Local>, caller: Caller) -> ClientAuthority {
+    pub fn new(local: Arc<LocalState>, caller: Caller) -> ClientAuthority {
         ClientAuthority { local, caller, source: None, audit: None }
     }
 
     /// Creates the authority for the watchers of a call.
-    pub(super) fn of_call(local: Arc<Local>, call: &http::Extensions) -> ClientAuthority {
+    pub(super) fn of_call(local: Arc<LocalState>, call: &http::Extensions) -> ClientAuthority {
         ClientAuthority { local, caller: crate::caller(call), source: call.get().cloned(), audit: call.get().cloned() }
     }
 

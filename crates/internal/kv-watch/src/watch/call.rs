@@ -11,7 +11,7 @@ use http_body::Frame;
 use stentor_node::ProposeError;
 use stentor_proto::EtcdError;
 use stentor_transport::Idle;
-use stentor_watch::{Next, Read, ReadDone, StreamError, WatchStream};
+use stentor_watch::engine::{FillOutcome, Read, ReadDone, StreamError, WatchStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
@@ -20,7 +20,7 @@ use super::lag::{Lag, Rest};
 use super::packer::Packer;
 use super::requests::Requests;
 use crate::failpoints;
-use crate::interceptor::Patience;
+use crate::interceptor::LeaderTimeout;
 use crate::raw::trailers;
 
 /// Maximum time for a stream to send pending events during a shutdown.
@@ -38,7 +38,7 @@ pub(super) struct Call {
     /// Read of history in progress. No frame is sent until it has ended.
     reading: Option<BoxFuture<'static, Result<ReadDone, EtcdError>>>,
     /// True if a read waits until the connection has taken the last frame.
-    has_put_off: bool,
+    is_read_postponed: bool,
     /// Time of the next progress notification, if a watcher requested them.
     tick: Option<Pin<Box<Sleep>>>,
     /// True if the last check found no pending work.
@@ -46,26 +46,31 @@ pub(super) struct Call {
     lag: Lag,
     /// Set when the server is stopping: pending events may be sent until then.
     drain_until: Option<Instant>,
-    patience: Patience,
-    /// Set while the call waits for a leader. It then takes no requests and reports no progress, so that it doesn't look
-    /// healthy to its client.
+    leader_timeout: LeaderTimeout,
+    /// Set while the call waits for a leader. It then takes no requests and reports no progress, so that it doesn't
+    /// look healthy to its client.
     outage: Option<BoxFuture<'static, ()>>,
 }
 
 impl Call {
-    pub(super) fn new(service: Arc<WatchService>, stream: WatchStream, requests: Requests, patience: Patience) -> Call {
+    pub(super) fn new(
+        service: Arc<WatchService>,
+        stream: WatchStream,
+        requests: Requests,
+        leader_timeout: LeaderTimeout,
+    ) -> Call {
         Call {
             service,
             stream,
             requests,
             packer: Packer::default(),
             reading: None,
-            has_put_off: false,
+            is_read_postponed: false,
             tick: None,
             is_idle: false,
             lag: Lag::new(),
             drain_until: None,
-            patience,
+            leader_timeout,
             outage: None,
         }
     }
@@ -85,29 +90,29 @@ impl Call {
 
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         let mut quick_reads = 0;
-        if self.patience == Patience::Failover {
+        if self.leader_timeout == LeaderTimeout::Failover {
             self.outage = self.outage.take().or_else(|| self.service.local.next_leader());
             self.outage.take_if(|outage| outage.as_mut().poll(cx).is_ready());
         }
         loop {
             // A postponed read has priority over further requests, since their responses could postpone it forever.
-            let heard_all = !std::mem::take(&mut self.has_put_off) && self.take_requests(cx)?;
+            let took_all_requests = !std::mem::take(&mut self.is_read_postponed) && self.take_requests(cx)?;
             self.begin_stop();
             // The call does no other work while history is being read.
             ready!(self.poll_read(cx))?;
-            let hears_more = !heard_all && self.stream.accepts_requests();
-            if self.is_idle && !hears_more && !self.poll_wakes(cx) {
+            let may_take_more = !took_all_requests && self.stream.accepts_requests();
+            if self.is_idle && !may_take_more && !self.poll_wakes(cx) {
                 return Poll::Pending;
             }
             if self.is_time_up() {
                 return Poll::Ready(self.packer.take().ok_or_else(stopped));
             }
-            let next = if self.packer.is_full() { Next::Full } else { self.stream.fill(&mut self.packer) };
-            self.is_idle = matches!(next, Next::Idle);
+            let next = if self.packer.is_full() { FillOutcome::Full } else { self.stream.fill(&mut self.packer) };
+            self.is_idle = matches!(next, FillOutcome::Idle);
             match next {
-                // While the call drains, reads that would take long are left to the client, which resumes. The rest of a
-                // response is completed here, because pending work is no longer polled.
-                Next::Read(read)
+                // While the call drains, reads that would take long are left to the client, which resumes. The rest of
+                // a response is completed here, because pending work is no longer polled.
+                FillOutcome::Read(read)
                     if read.is_quick() && quick_reads < QUICK_READS
                         || self.drain_until.is_some() && !self.stream.is_between_responses() =>
                 {
@@ -116,25 +121,25 @@ impl Call {
                     self.finish_read(read.run())?;
                     continue;
                 }
-                Next::Read(_) | Next::Idle if self.drain_until.is_some() => {
+                FillOutcome::Read(_) | FillOutcome::Idle if self.drain_until.is_some() => {
                     return Poll::Ready(self.packer.take().ok_or_else(stopped));
                 }
-                Next::Read(read) if self.packer.is_empty() => {
+                FillOutcome::Read(read) if self.packer.is_empty() => {
                     self.begin_read(read);
                     continue;
                 }
                 // The frame is sent before history is read. The connection polls again only when the client has taken
                 // the frame, which may never happen, and the data read in the meantime would stay in memory.
-                Next::Read(_) => {
+                FillOutcome::Read(_) => {
                     self.stream.forget_read();
-                    self.has_put_off = true;
+                    self.is_read_postponed = true;
                 }
-                Next::Broken(error) => return Poll::Ready(self.packer.take().ok_or_else(|| broken(error))),
-                Next::More if self.packer.is_empty() => {
+                FillOutcome::Broken(error) => return Poll::Ready(self.packer.take().ok_or_else(|| broken(error))),
+                FillOutcome::More if self.packer.is_empty() => {
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                Next::Full | Next::More | Next::Idle => {}
+                FillOutcome::Full | FillOutcome::More | FillOutcome::Idle => {}
             }
             if let Some(frame) = self.packer.take() {
                 return Poll::Ready(Ok(frame));
@@ -184,7 +189,7 @@ impl Call {
     /// Ends the call if the read has found damage. The stream would cancel the watchers for good, although their client
     /// can resume them at another member.
     fn finish_read(&mut self, done: ReadDone) -> Result<(), Status> {
-        self.service.local.integrity.check().map_err(ProposeError::from)?;
+        self.service.integrity.check().map_err(ProposeError::from)?;
         self.stream.read_done(done);
         Ok(())
     }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use stentor_node::{Delivery, FADE, Lateness, MAX_BACKLOG_BYTES, TICK};
 use stentor_proto::peerpb::{Backlog, FanOut};
 use stentor_transport::WorkAccount;
-use stentor_watch::WatchStream;
+use stentor_watch::engine::WatchStream;
 use tokio::time::Instant;
 
 use super::WatchService;
 
-/// Tells the time in which a stream waits for the server from that in which it waits for its client.
+/// Separates the time that a stream waits for the server from the time that it waits for its client.
 pub(super) struct Lag {
     /// When the last frame was returned, and in which [round](WorkAccount::round) of the connection.
     sent: Instant,
@@ -32,7 +32,7 @@ pub(super) enum Rest {
     More,
 }
 
-/// A time in which a stream has had events at each of its turns.
+/// A period in which a stream had events to send at each of its turns.
 struct Busy {
     lateness: Lateness,
     /// Start of the current interval.
@@ -62,7 +62,8 @@ impl Lag {
             if was_sending {
                 self.blocked += self.sent.elapsed();
             } else if self.rest == Rest::Nothing {
-                // The stream has caught up only if it skipped turns. An overloaded one also ends each turn with nothing left.
+                // The stream has caught up only if it skipped turns. An overloaded one also ends each turn with nothing
+                // left.
                 self.end(stream, service);
             }
         }
@@ -85,7 +86,7 @@ impl Lag {
             self.blocked = Duration::ZERO;
             return self.end(stream, service);
         }
-        let tip = service.hub.tip().revision;
+        let tip = service.hub.revisions().revision;
         let events = stream.sent().events;
         let busy = self.busy.get_or_insert_with(|| {
             Box::new(Busy {
@@ -95,7 +96,7 @@ impl Lag {
                 fan_out: None,
             })
         });
-        // A large response may take many ticks, and tells nothing until it is complete.
+        // A large response may take many ticks, and gives no measurement until it is complete.
         if now >= busy.begun + TICK && events > busy.events {
             let delivery = Delivery {
                 elapsed: now - mem::replace(&mut busy.begun, now),

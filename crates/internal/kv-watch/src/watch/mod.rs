@@ -22,10 +22,10 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use prometheus_client::metrics::counter::Counter;
-use stentor_node::{FairThreads, Local};
+use stentor_node::{FairThreads, Integrity, LocalState, Node};
 use stentor_proto::EtcdError;
 use stentor_transport::Idle;
-use stentor_watch::{Hub, Source, StreamOptions, WatchStream};
+use stentor_watch::engine::{Hub, Source, StreamOptions, WatchStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -33,7 +33,7 @@ pub use self::authority::{ClientAuthority, WatchAudit};
 use self::call::{Call, ResponseStream};
 pub use self::label::StreamLabel;
 use self::requests::Requests;
-use crate::interceptor::Patience;
+use crate::interceptor::LeaderTimeout;
 use crate::raw::respond;
 
 /// Number of bytes by which a response may exceed the request limit before it is split into fragments.
@@ -58,7 +58,8 @@ pub fn wake_streams(hub: Arc<Hub>, stop: CancellationToken) -> BoxFuture<'static
 
 /// gRPC service `Watch`.
 pub struct WatchService {
-    local: Arc<Local>,
+    local: Arc<LocalState>,
+    integrity: Arc<Integrity>,
     hub: Arc<Hub>,
     /// Shares the threads that read history between clients. It refuses no read, since that would end a stream.
     readers: FairThreads,
@@ -72,20 +73,21 @@ impl WatchService {
     /// Creates the service for the events of `hub`, until `stop` is cancelled. Use the token that stops the
     /// connections, since they poll the calls. `history_reads` counts the reads of events that are no longer in memory.
     pub fn new(
-        local: &Arc<Local>,
+        node: &Node,
         hub: Arc<Hub>,
         settings: WatchSettings,
         history_reads: Counter,
         stop: CancellationToken,
     ) -> WatchService {
-        let signer = local.clone();
+        let for_headers = node.local.clone();
         let options = StreamOptions {
-            header: Arc::new(move |revision| signer.header(revision)),
+            header: Arc::new(move |revision| for_headers.header(revision)),
             fragment_bytes: settings.max_request_bytes + FRAGMENT_OVERHEAD_BYTES,
             ..StreamOptions::default()
         };
         WatchService {
-            local: local.clone(),
+            local: node.local.clone(),
+            integrity: node.integrity.clone(),
             hub,
             readers: FairThreads::new(READERS_PER_CORE * available_parallelism().map_or(1, usize::from)),
             history_reads,
@@ -127,8 +129,8 @@ impl WatchService {
         let options =
             StreamOptions { label: Some(label), authority: Arc::new(authority), source, ..self.options.clone() };
         let stream = WatchStream::open(&self.hub, options);
-        let patience = Patience::of(&self.local, request.uri().path(), request.headers());
+        let leader_timeout = LeaderTimeout::of(&self.local, request.uri().path(), request.headers());
         let requests = Requests::new(request.into_body());
-        Ok(Call::new(self, stream, requests, patience))
+        Ok(Call::new(self, stream, requests, leader_timeout))
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use stentor_proto::grpc::framing::{PREFIX_BYTES, Prefix};
-use stentor_watch::Outbox;
+use stentor_watch::engine::Outbox;
 
 /// Size of a DATA frame, unless the client accepts larger ones.
 pub(super) const FRAME_BYTES: usize = 16 << 10;

@@ -1,7 +1,7 @@
 //! Signed tokens (JSON Web Tokens), with the claims of etcd: `username`, `revision`, `exp` and `nbf`.
 //!
-//! Like etcd, this accepts a token of any issuer that has the key, and ignores all other claims. The configuration chooses
-//! the algorithm, and nothing in a token is decoded before its signature is verified.
+//! Like etcd, this accepts a token of any issuer that has the key, and ignores all other claims. The configuration
+//! chooses the algorithm, and nothing in a token is decoded before its signature is verified.
 //! docs/design/decisions/0012 says why this doesn't use the crate `jsonwebtoken`.
 
 use std::fmt;
@@ -13,32 +13,10 @@ use serde_json::{Value, json};
 use stentor_state::auth::UserIdentity;
 
 use super::signatures::Keys;
+use crate::settings::JwtSettings;
 
 /// Number of verified tokens that are remembered, so that not every request verifies a signature.
 const REMEMBERED: usize = 10_000;
-
-/// Keys and settings for signed tokens.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JwtSettings {
-    /// Name of the algorithm, such as `RS256`.
-    pub sign_method: String,
-    /// The public key as PEM. Tokens are verified with it.
-    pub public_key: Option<Key>,
-    /// The private key as PEM, or the shared secret for HMAC. Without it, tokens are only verified.
-    pub private_key: Option<Key>,
-    /// Lifetime of a token.
-    pub ttl: Duration,
-}
-
-/// Content of a key file. Hidden in debug output.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Key(pub Vec<u8>);
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Key")
-    }
-}
 
 /// Reason why keys can't be used, or why no token can be issued.
 #[derive(Debug, thiserror::Error)]
@@ -165,6 +143,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::settings::Key;
 
     const NOW_MS: u64 = 1_700_000_000_000;
 

@@ -9,25 +9,26 @@
 //! - `simple.rs` has random tokens. A login is an entry of the log, so that every member knows its token.
 //! - `jwt.rs` has signed tokens, which need no entry. `signatures.rs` has their algorithms and keys.
 
+mod accounts;
 #[cfg(feature = "jwt")]
 mod jwt;
 mod passwords;
 #[cfg(feature = "jwt")]
 mod signatures;
-pub(crate) mod simple;
+mod simple;
 mod throttle;
-
-use std::time::Duration;
 
 use stentor_proto::EtcdError;
 use stentor_state::Store;
 
+pub use self::accounts::Accounts;
 #[cfg(feature = "jwt")]
-pub use self::jwt::{Jwt, JwtError, JwtSettings, Key};
+pub use self::jwt::{Jwt, JwtError};
 pub(crate) use self::passwords::Passwords;
 pub(crate) use self::simple::SimpleTokens;
 pub use self::throttle::{Attempt, LoginClient, LoginThrottle, Outcome};
 use crate::effects::{Effect, Subscriber};
+use crate::settings::TokenKind;
 
 /// Without signed tokens, there are no keys that can be wrong.
 #[cfg(not(feature = "jwt"))]
@@ -35,16 +36,6 @@ pub type KeyError = std::convert::Infallible;
 /// Reason why the keys for signed tokens can't be used.
 #[cfg(feature = "jwt")]
 pub type KeyError = JwtError;
-
-/// Kind of the tokens that users get when they log in.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TokenKind {
-    /// Random tokens. Each expires when a member has not seen it for this time.
-    Simple(Duration),
-    /// Signed tokens.
-    #[cfg(feature = "jwt")]
-    Jwt(JwtSettings),
-}
 
 /// Issues and verifies tokens.
 pub(crate) enum Tokens {

@@ -10,9 +10,9 @@ use stentor_proto::EtcdError;
 use stentor_state::{Auth, auth::User};
 
 use super::throttle::{LoginClient, LoginThrottle, Outcome, REMEMBERED};
+use crate::admission::FairThreads;
 use crate::environment::{Environment, Workers};
 use crate::metrics::LoginMetrics;
-use crate::threads::FairThreads;
 
 /// Number of bytes of a password that bcrypt uses.
 const MAX_PASSWORD_BYTES: usize = 72;
@@ -35,9 +35,9 @@ pub(crate) struct Passwords {
     threads: FairThreads,
     /// Random key of the digests in `verified`.
     key: [u8; 32],
-    /// Digests of right passwords.
+    /// Digests of passwords that have been verified.
     verified: Arc<Cache<[u8; 32], ()>>,
-    /// Hash without a matching password. It is verified for unknown users, so that the duration of a login doesn't
+    /// Hash that no password matches. It is verified for unknown users, so that the duration of a login doesn't
     /// reveal whether a user exists.
     unmatched: String,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Passwords {
 impl Passwords {
     /// `cost` is bcrypt's, from 4 to 31.
     pub(crate) fn new(cost: u32, environment: &Environment, metrics: LoginMetrics) -> Passwords {
-        // Half of the processors remain for requests.
+        // Leave half of the CPUs for requests.
         let threads = std::thread::available_parallelism().map_or(1, |n| n.get().div_ceil(2));
         Passwords {
             cost,
@@ -72,8 +72,8 @@ impl Passwords {
     ) -> Result<(), EtcdError> {
         let user = auth.user(name);
         let revision = user.map_or(0, User::credentials_revision);
-        // A quick answer reveals that the password is right. Even remembered ones therefore wait for their turn, and
-        // from then on a new guess costs a whole check, whether or not its client waits for it.
+        // A quick response would reveal that the password is right, so cached passwords wait for their turn too. Once
+        // an attempt has started, a new guess costs a whole check, even if its client doesn't wait for the result.
         let mut attempt = self.throttle.start(client, name, password, revision).await?;
         let digest = self.digest(name, password, revision);
         if self.verified.get(&digest).is_some() {

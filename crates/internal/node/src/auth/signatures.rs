@@ -9,7 +9,8 @@ use aws_lc_rs::signature::{
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 
-use super::jwt::{JwtError, JwtSettings};
+use super::jwt::JwtError;
+use crate::settings::JwtSettings;
 
 // The standard asks for a salt as long as the digest. Some issuers use the longest that fits, and etcd accepts that.
 static PS256_LONG: RsaParameters = signature::RSA_PSS_2048_8192_SHA256.with_pss_salt_length(RsaPssSaltLength::Max);

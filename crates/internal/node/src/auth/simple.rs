@@ -18,7 +18,7 @@ use stentor_state::auth::UserIdentity;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::proposals::ProposeError;
+use crate::error::ProposeError;
 
 /// Number of random letters in a token: 91 bits.
 const LETTERS: usize = 16;

@@ -12,24 +12,24 @@ use tonic::Status;
 use tracing::warn;
 
 use super::bootstrap::{BEFORE_FIRST, Joined, several_members};
-use super::join::{JoinError, ask_unless_etcd, changes, check, check_version, had_data, is_own};
+use super::join::{JoinError, ask_unless_etcd, check, check_version, had_data, is_own, recency};
 use super::rejoin::{LOG_INTERVAL, Rejoin, RejoinError, Remembered, lost_data};
-use crate::dial::Dialer;
-use crate::integrity::Damage;
+use crate::environment::Dialer;
+use crate::error::Damage;
 use crate::settings::Settings;
 
-/// Returns the status with which a member answers the others during [`create_or_join`], if it may create the cluster.
+/// Returns the status that a member returns to the others during [`create_or_join`], if it may create the cluster.
 pub fn without_data(settings: &Settings) -> Status {
     let (own, _) = several_members(settings);
     Status::unavailable(no_data(own.cluster_id, own.member_id))
 }
 
-/// The ids show who has answered, since an outdated address may lead to another member or cluster.
+/// The ids show who has responded, since an outdated address may lead to another member or cluster.
 fn no_data(cluster_id: u64, member_id: u64) -> String {
     format!("stentor: member {member_id:x} of cluster {cluster_id:x} has no data yet")
 }
 
-/// Returns whether `status` is the answer of the member with these ids, and says that it has neither a store nor a log.
+/// Returns whether `status` comes from the member with these ids, and says that it has neither a store nor a log.
 pub(crate) fn says_empty(status: &Status, cluster_id: u64, member_id: u64) -> bool {
     [no_data, lost_data].iter().any(|text| status.message() == text(cluster_id, member_id))
 }
@@ -37,8 +37,8 @@ pub(crate) fn says_empty(status: &Status, cluster_id: u64, member_id: u64) -> bo
 /// Waits until it is certain whether the cluster of a member without data exists. Returns the cluster that has admitted
 /// the member, or `None` if it is to be created. Cancel safe.
 ///
-/// The cluster is created only if `may_create` is true, and **all** other members in `--initial-cluster` answer that
-/// they have seen no election. Meanwhile, the caller must answer their calls with [`without_data`].
+/// The cluster is created only if `may_create` is true, and **all** other members in `--initial-cluster` report that
+/// they have seen no election. Meanwhile, the caller must respond to their calls with [`without_data`].
 ///
 /// # Errors
 /// Returns [`JoinError::Damaged`] if the member has had data, and another [`JoinError`] if waiting doesn't help.
@@ -49,25 +49,25 @@ pub fn create_or_join<'a>(
 ) -> BoxFuture<'a, Result<Option<Joined>, JoinError>> {
     Box::pin(async move {
         let (own, members) = several_members(settings);
-        let mut next_line = Instant::now() + settings.election_timeout;
+        let mut next_warning = Instant::now() + settings.election_timeout;
         loop {
             let mut calls = Vec::new();
             for member in members.iter().filter(|member| member.id != own.member_id) {
                 let urls = settings.initial_cluster.get(&member.name).into_iter().flatten();
                 calls.extend(urls.map(|url| call(settings, member, url, dialer)));
             }
-            let answers: Result<Vec<_>, _> = join_all(calls).await.into_iter().collect();
-            let reason = match judge(settings, &own, answers?) {
-                Verdict::Create if may_create => return Ok(None),
-                Verdict::Create => "no other member has data, and this one must not begin an empty cluster".to_owned(),
-                Verdict::Wait(reason) => reason,
-                Verdict::Exists(answer) => match enter(settings, dialer, &own, *answer).await? {
+            let responses: Result<Vec<_>, _> = join_all(calls).await.into_iter().collect();
+            let reason = match decide(settings, &own, responses?) {
+                Decision::Create if may_create => return Ok(None),
+                Decision::Create => "no other member has data, and this one must not begin an empty cluster".to_owned(),
+                Decision::Wait(reason) => reason,
+                Decision::Exists(response) => match join_existing(settings, dialer, &own, *response).await? {
                     Ok(joined) => return Ok(Some(joined)),
                     Err(error) => error.to_string(),
                 },
             };
-            if Instant::now() >= next_line {
-                next_line = Instant::now() + LOG_INTERVAL;
+            if Instant::now() >= next_warning {
+                next_warning = Instant::now() + LOG_INTERVAL;
                 warn!(reason, "this member has no data: waiting until its cluster runs, or all members are new");
             }
             sleep(settings.election_timeout / 4).await;
@@ -75,75 +75,77 @@ pub fn create_or_join<'a>(
     })
 }
 
-/// A member of `--initial-cluster`, and what one of its URLs has answered.
-type Answer<'a> = (&'a MemberRecord, Result<MembersResponse, Status>);
+/// A member of `--initial-cluster`, and the response from one of its URLs.
+type MemberResponse<'a> = (&'a MemberRecord, Result<MembersResponse, Status>);
 
 async fn call<'a>(
     settings: &Settings,
     member: &'a MemberRecord,
     url: &Url,
     dialer: &Dialer,
-) -> Result<Answer<'a>, JoinError> {
+) -> Result<MemberResponse<'a>, JoinError> {
     Ok((member, ask_unless_etcd(settings, url, dialer).await?))
 }
 
 #[derive(Debug)]
-enum Verdict {
+enum Decision {
     /// There has been no election, so this member has promised nothing.
     Create,
-    /// The most recent answer of the cluster.
+    /// The most recent response of the cluster.
     Exists(Box<MembersResponse>),
-    /// The members that may still know more, and why.
+    /// The members that may have seen an election, each with the reason why that is unknown.
     Wait(String),
 }
 
-fn judge(settings: &Settings, own: &Identity, answers: Vec<Answer<'_>>) -> Verdict {
+fn decide(settings: &Settings, own: &Identity, responses: Vec<MemberResponse<'_>>) -> Decision {
     let mut existing = Vec::new();
-    // Has `None` for the members that are new.
-    let mut doubts = BTreeMap::new();
-    for (member, answer) in answers {
-        let doubt = match answer {
+    // Why each member can't be confirmed as new; `None` if it is new.
+    let mut blockers = BTreeMap::new();
+    for (member, response) in responses {
+        let blocker = match response {
             Err(status) if status.message() == no_data(own.cluster_id, member.id) => None,
             Err(status) => Some(status.message().to_owned()),
-            Ok(answer) => {
-                let is_ours = answer.cluster_id == own.cluster_id;
-                if !is_ours && !answer.members.iter().any(|member| is_own(settings, member)) {
+            Ok(response) => {
+                let is_ours = response.cluster_id == own.cluster_id;
+                if !is_ours && !response.members.iter().any(|member| is_own(settings, member)) {
                     Some("its cluster has no member with this peer URL: see `stentorctl member add`".to_owned())
-                } else if answer.term > BEFORE_FIRST.term || had_data(settings, own, &answer) {
-                    existing.push(answer);
+                } else if response.term > BEFORE_FIRST.term || had_data(settings, own, &response) {
+                    existing.push(response);
                     continue;
                 } else {
-                    let is_expected = is_ours && answer.member_id == member.id;
-                    (!is_expected).then(|| "another member answers, or it has other initial flags".to_owned())
+                    let is_expected = is_ours && response.member_id == member.id;
+                    (!is_expected).then(|| "another member responds, or it has other initial flags".to_owned())
                 }
             }
         };
-        if doubts.get(&member.name) != Some(&None) {
-            doubts.insert(&member.name, doubt);
+        if blockers.get(&member.name) != Some(&None) {
+            blockers.insert(&member.name, blocker);
         }
     }
-    if let Some(newest) = existing.into_iter().max_by_key(changes) {
-        return Verdict::Exists(Box::new(newest));
+    if let Some(newest) = existing.into_iter().max_by_key(recency) {
+        return Decision::Exists(Box::new(newest));
     }
-    let doubts: Vec<_> = doubts.into_iter().filter_map(|(name, doubt)| Some(format!("{name}: {}", doubt?))).collect();
-    if doubts.is_empty() { Verdict::Create } else { Verdict::Wait(doubts.join("; ")) }
+    let blockers: Vec<_> =
+        blockers.into_iter().filter_map(|(name, blocker)| Some(format!("{name}: {}", blocker?))).collect();
+    if blockers.is_empty() { Decision::Create } else { Decision::Wait(blockers.join("; ")) }
 }
 
-/// Enters a cluster that has held an election. The inner error may go away, for example when the member is added.
-async fn enter(
+/// Joins a cluster that has held an election. The inner error may go away, for example when the member is added.
+async fn join_existing(
     settings: &Settings,
     dialer: &Dialer,
     own: &Identity,
-    answer: MembersResponse,
+    response: MembersResponse,
 ) -> Result<Result<Joined, RejoinError>, JoinError> {
-    check_version(settings, &answer)?;
-    if had_data(settings, own, &answer) {
+    check_version(settings, &response)?;
+    if had_data(settings, own, &response) {
         return Err(JoinError::Damaged(Damage::Empty));
     }
-    // The member is probably just late. But it may have voted before the others learned that it runs, so it needs a floor.
+    // The member is probably just late. But it may have voted before the others learned that it runs, so it needs a
+    // floor.
     match Rejoin::new(settings, dialer, &Remembered::default()).finish().await {
         // Every majority includes the other voter, which therefore has all that was committed.
-        Err(RejoinError::TooFewVoters { .. }) => check(settings, answer).map(Ok),
+        Err(RejoinError::TooFewVoters { .. }) => check(settings, response).map(Ok),
         joined => Ok(joined.map(|joined| Joined { is_repair: false, ..joined })),
     }
 }
@@ -185,9 +187,9 @@ mod tests {
             (vec![running(9, b.id, 2, &members)], "Exists"),
         ] {
             let case = format!("{of_b:?}");
-            let answers = of_b.into_iter().map(|answer| (b, answer)).chain([(a, empty(cluster, a.id))]);
-            let verdict = format!("{:?}", judge(&settings, &own, answers.collect()));
-            assert!(verdict.starts_with(expected), "{verdict} after {case}");
+            let responses = of_b.into_iter().map(|response| (b, response)).chain([(a, empty(cluster, a.id))]);
+            let decision = format!("{:?}", decide(&settings, &own, responses.collect()));
+            assert!(decision.starts_with(expected), "{decision} after {case}");
         }
     }
 }

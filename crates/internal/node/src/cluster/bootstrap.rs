@@ -2,8 +2,7 @@
 //! entry.
 
 use stentor_mvcc::{Error, LogPosition};
-use stentor_proto::storagepb::Restore;
-use stentor_proto::storagepb::{Identity, MemberRecord, Repair};
+use stentor_proto::storagepb::{Identity, MemberRecord, Repair, Restore};
 use stentor_state::Store;
 use stentor_transport::Url;
 use tracing::warn;
@@ -66,12 +65,12 @@ pub(crate) fn begin(
         if store.view().members().is_empty() {
             return Err(Error::Inconsistent { detail: "a cluster without members".into() });
         }
-        warn_of_strangers(store, settings);
+        warn_of_unknown_members(store, settings);
         return Ok(identity);
     }
     if let Some(joined) = joined {
         if let Some(kept) = joined.kept_log {
-            // Keeps the entries of other lineages out of the log.
+            // Record the log's lineage, so that the member refuses entries from any other.
             store.begin_alone(own(settings, joined.member_id), kept.lineage_id)?;
         }
         // Must happen before the first log entry is stored: the log lacks earlier entries, which arrive as a snapshot.
@@ -103,14 +102,14 @@ pub(crate) fn begin(
 
 /// Warns if `--initial-cluster`, which is ignored now, names members that the cluster doesn't have. A member that was
 /// started alone by mistake would otherwise seem to be one of several.
-fn warn_of_strangers(store: &Store, settings: &Settings) {
+fn warn_of_unknown_members(store: &Store, settings: &Settings) {
     let view = store.view();
     let is_member = |name: &String, urls: &[Url]| {
         let has_url = |member: &MemberRecord| urls.iter().any(|url| member.peer_urls.contains(&url.to_string()));
         *name == settings.name || view.members().iter().any(|member| member.name == *name || has_url(member))
     };
-    let strangers = settings.initial_cluster.iter().filter(|(name, urls)| !is_member(name, urls));
-    let missing = strangers.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(",");
+    let unknown = settings.initial_cluster.iter().filter(|(name, urls)| !is_member(name, urls));
+    let missing = unknown.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(",");
     if missing.is_empty() || settings.force_new_cluster {
         return;
     }
@@ -130,8 +129,8 @@ fn warn_of_strangers(store: &Store, settings: &Settings) {
     }
 }
 
-/// Prepares a store that was restored from a snapshot for a new cluster, which begins a lineage of its own. If `restore`
-/// names no members, [`Node::start`](crate::Node::start) takes those of its settings.
+/// Prepares a store that was restored from a snapshot for a new cluster, which begins a lineage of its own. If
+/// `restore` names no members, [`Node::start`](crate::Node::start) takes those of its settings.
 ///
 /// # Errors
 /// Returns a [`RestoredError`] if the snapshot can't become the store of this member.

@@ -40,8 +40,8 @@ pub(crate) fn cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
     first_bytes(hash)
 }
 
-/// Computes the id of a restore that has left a store at `revision` and `applied`. Members get the same id if they restore
-/// the same snapshot in the same way.
+/// Computes the id of a restore that has left a store at `revision` and `applied`. Members get the same id if they
+/// restore the same snapshot in the same way.
 pub(crate) fn restore_id(restore: &Restore, revision: Revision, applied: LogPosition) -> u64 {
     let mut hash = Sha1::new();
     hash.update(&restore.sha256);

@@ -1,29 +1,29 @@
 //! Joins an existing cluster: asks its members for the membership, which must include this member.
 
-use futures::future::BoxFuture;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::{MembersRequest, MembersResponse};
 use stentor_proto::storagepb::{Identity, MemberRecord};
 use stentor_transport::Url;
 use tokio::time::timeout;
+use tonic::{Code, Status};
 use tracing::info;
 
 use super::bootstrap::{Joined, several_members};
-use crate::dial::Dialer;
-use crate::integrity::Damage;
+use crate::environment::Dialer;
+use crate::error::Damage;
 use crate::settings::Settings;
 
 /// Reason why a cluster could not be joined.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// No other member has answered.
+    /// No other member has responded.
     #[error(
         "can't join the cluster, because no other member in --initial-cluster responds: start one of them, or check \
          their peer URLs"
     )]
-    NoAnswer,
-    /// No other member has answered, and one of them has a loopback address, which only its own machine can reach.
+    NoResponse,
+    /// No other member has responded, and one of them has a loopback address, which only its own machine can reach.
     #[error(
         "can't join the cluster, because no other member in --initial-cluster responds. {0} can only be reached from \
          its own machine: restart that member with --listen-peer-urls set to a reachable address, update its URL in \
@@ -64,7 +64,7 @@ pub enum JoinError {
     OtherCluster {
         /// Id of the cluster that the data belongs to.
         own: u64,
-        /// Id of the cluster that has answered.
+        /// Id of the cluster that has responded.
         theirs: u64,
     },
     /// The member was told to continue alone, although its cluster works.
@@ -79,39 +79,39 @@ pub enum JoinError {
         "--initial-cluster doesn't match the members of the cluster, which are {0}: correct the flag, or the URLs of \
          a member with `stentorctl member update ID --peer-urls=URL`"
     )]
-    Others(String),
+    MembersDiffer(String),
 }
 
 /// Asks the cluster given by `--initial-cluster` for its members.
 ///
 /// # Errors
-/// Returns a [`JoinError`] if no member answers, or if this member can't join.
+/// Returns a [`JoinError`] if no member responds, or if this member can't join.
 pub fn join<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'a, Result<Joined, JoinError>> {
     Box::pin(async move {
-        let newest = ask_all(settings, dialer).await?.into_iter().max_by_key(changes);
-        check(settings, newest.ok_or_else(|| no_answer(settings))?)
+        let newest = ask_all(settings, dialer).await?.into_iter().max_by_key(recency);
+        check(settings, newest.ok_or_else(|| no_response(settings))?)
     })
 }
 
-/// Returns the error if no member answers. A member that was started with the default peer URL advertises `localhost`,
+/// Returns the error if no member responds. A member that was started with the default peer URL advertises `localhost`,
 /// which other machines can't use to reach it.
-fn no_answer(settings: &Settings) -> JoinError {
+fn no_response(settings: &Settings) -> JoinError {
     let is_elsewhere = settings.initial_advertise_peer_urls.iter().all(|url| !url.is_loopback());
     let local = settings.initial_cluster.values().flatten().find(|url| url.is_loopback());
     match local.filter(|_| is_elsewhere) {
         Some(url) => JoinError::LocalUrl(url.to_string()),
-        None => JoinError::NoAnswer,
+        None => JoinError::NoResponse,
     }
 }
 
-/// Returns the number of membership changes and of started members, to find the most recent answer.
-pub(super) fn changes(answer: &MembersResponse) -> (usize, usize) {
-    let started = answer.members.iter().filter(|member| has_started(member));
-    (answer.members.len() + 2 * answer.removed.len(), started.count())
+/// Returns a sort key for finding the most recent response: the numbers of membership changes and of started members.
+pub(super) fn recency(response: &MembersResponse) -> (usize, usize) {
+    let started = response.members.iter().filter(|member| has_started(member));
+    (response.members.len() + 2 * response.removed.len(), started.count())
 }
 
 /// Ensures that no other member knows this one as already started: a member without data may only start a cluster if it
-/// is new. Members that don't answer are ignored, since they may be starting too.
+/// is new. Members that don't respond are ignored, since they may be starting too.
 ///
 /// The member is identified by its initial id, whatever its current URLs, or by its URLs: a restored cluster has other
 /// ids.
@@ -121,28 +121,28 @@ pub(super) fn changes(answer: &MembersResponse) -> (usize, usize) {
 pub fn ensure_new<'a>(settings: &'a Settings, dialer: &'a Dialer) -> BoxFuture<'a, Result<(), JoinError>> {
     Box::pin(async move {
         let (own, _) = several_members(settings);
-        let knows = |answer: &MembersResponse| {
-            let is_removed = answer.cluster_id == own.cluster_id && answer.removed.contains(&own.member_id);
-            is_removed || had_data(settings, &own, answer)
+        let knows = |response: &MembersResponse| {
+            let is_removed = response.cluster_id == own.cluster_id && response.removed.contains(&own.member_id);
+            is_removed || had_data(settings, &own, response)
         };
-        let Some(answer) = ask_all(settings, dialer).await?.into_iter().find(knows) else { return Ok(()) };
-        check_version(settings, &answer)?;
+        let Some(response) = ask_all(settings, dialer).await?.into_iter().find(knows) else { return Ok(()) };
+        check_version(settings, &response)?;
         Err(JoinError::Damaged(Damage::Empty))
     })
 }
 
-/// Returns whether an answer shows that this member, whose initial ids are `own`, has had data.
-pub(super) fn had_data(settings: &Settings, own: &Identity, answer: &MembersResponse) -> bool {
-    let has_id = |member: &MemberRecord| answer.cluster_id == own.cluster_id && member.id == own.member_id;
+/// Returns whether a response shows that this member, whose initial ids are `own`, has had data.
+pub(super) fn had_data(settings: &Settings, own: &Identity, response: &MembersResponse) -> bool {
+    let has_id = |member: &MemberRecord| response.cluster_id == own.cluster_id && member.id == own.member_id;
     // The members that a restore names have data before they start. Those added later have no name until then.
-    let is_restored = answer.lineage.is_some_and(|lineage| lineage.is_restored);
+    let is_restored = response.lineage.is_some_and(|lineage| lineage.is_restored);
     let mut with_data =
-        answer.members.iter().filter(|member| has_started(member) || (is_restored && !member.name.is_empty()));
+        response.members.iter().filter(|member| has_started(member) || (is_restored && !member.name.is_empty()));
     with_data.any(|member| has_id(member) || is_own(settings, member) || is_described(settings, member))
 }
 
 /// Ensures that the flags don't describe a member of another cluster than the one with this id. Members that don't
-/// answer are ignored, since `--initial-cluster` may be outdated.
+/// respond are ignored, since `--initial-cluster` may be outdated.
 ///
 /// # Errors
 /// Returns [`JoinError::OtherCluster`] if they do.
@@ -152,18 +152,18 @@ pub fn ensure_cluster<'a>(
     own: u64,
 ) -> BoxFuture<'a, Result<(), JoinError>> {
     Box::pin(async move {
-        let answers = ask_all(settings, dialer).await.unwrap_or_default();
-        let claims = |answer: &&MembersResponse| answer.members.iter().any(|member| is_own(settings, member));
-        match answers.iter().find(claims) {
-            Some(answer) if answers.iter().all(|answer| answer.cluster_id != own) => {
-                Err(JoinError::OtherCluster { own, theirs: answer.cluster_id })
+        let responses = ask_all(settings, dialer).await.unwrap_or_default();
+        let claims = |response: &&MembersResponse| response.members.iter().any(|member| is_own(settings, member));
+        match responses.iter().find(claims) {
+            Some(response) if responses.iter().all(|response| response.cluster_id != own) => {
+                Err(JoinError::OtherCluster { own, theirs: response.cluster_id })
             }
             _ => Ok(()),
         }
     })
 }
 
-/// Ensures that the other voters of a cluster, at these peer URLs, are no majority that is running. Otherwise
+/// Ensures that the other voters of a cluster, at these peer URLs, don't form a running majority. Otherwise
 /// `--force-new-cluster` was most likely left over from an earlier start.
 ///
 /// # Errors
@@ -175,11 +175,11 @@ pub fn ensure_no_majority<'a>(
     cluster_id: u64,
 ) -> BoxFuture<'a, Result<(), JoinError>> {
     Box::pin(async move {
-        let answers = join_all(urls.iter().map(|url| ask(settings, url, dialer))).await;
-        let answers: Vec<_> = answers.into_iter().flatten().filter(|a| a.cluster_id == cluster_id).collect();
-        let Some(newest) = answers.iter().max_by_key(|answer| changes(answer)) else { return Ok(()) };
+        let responses = join_all(urls.iter().map(|url| ask(settings, url, dialer))).await;
+        let responses: Vec<_> = responses.into_iter().flatten().filter(|a| a.cluster_id == cluster_id).collect();
+        let Some(newest) = responses.iter().max_by_key(|response| recency(response)) else { return Ok(()) };
         let voters = newest.members.iter().filter(|member| !member.is_learner);
-        let running = voters.clone().filter(|voter| answers.iter().any(|answer| answer.member_id == voter.id));
+        let running = voters.clone().filter(|voter| responses.iter().any(|response| response.member_id == voter.id));
         if running.count() > voters.count() / 2 { Err(JoinError::StillRunning) } else { Ok(()) }
     })
 }
@@ -198,18 +198,19 @@ pub(crate) fn is_own(settings: &Settings, member: &MemberRecord) -> bool {
     urls == own
 }
 
-/// Returns whether the flags describe this member beyond doubt. Members may be renamed, so the name alone is no proof.
+/// Returns whether the flags describe this member unambiguously. Members may be renamed, so the name alone is no proof.
 /// The initial peer URLs may be outdated, but each start announces the client URLs again.
 pub(crate) fn is_described(settings: &Settings, member: &MemberRecord) -> bool {
     let has_url = |url: &Url| !url.is_loopback() && member.client_urls.iter().any(|known| known == url.as_str());
     member.name == settings.name && (is_own(settings, member) || settings.advertise_client_urls.iter().any(has_url))
 }
 
-/// Asks all other members of `--initial-cluster` and returns the answers. Fails if there are only answers from etcd.
+/// Asks all other members of `--initial-cluster` and returns the responses. Fails if there are only responses from
+/// etcd.
 async fn ask_all(settings: &Settings, dialer: &Dialer) -> Result<Vec<MembersResponse>, JoinError> {
     let others = settings.initial_cluster.iter().filter(|(name, _)| **name != settings.name);
     let asked = others.flat_map(|(_, urls)| urls).map(async |url| match ask_unless_etcd(settings, url, dialer).await {
-        Ok(Ok(answer)) => Some(Ok(answer)),
+        Ok(Ok(response)) => Some(Ok(response)),
         Ok(Err(error)) => {
             info!(%url, error = error.message(), "can't get the member list from another member");
             None
@@ -228,36 +229,35 @@ pub(super) async fn ask_unless_etcd(
     settings: &Settings,
     url: &Url,
     dialer: &Dialer,
-) -> Result<Result<MembersResponse, tonic::Status>, JoinError> {
-    let answer = ask(settings, url.as_str(), dialer).await;
-    let is_silent =
-        |error: &tonic::Status| matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded);
-    let was_connected = answer.as_ref().is_err_and(|error| !is_silent(error));
-    if was_connected && timeout(settings.first_answer_time(), dialer.is_etcd(url)).await.unwrap_or(false) {
+) -> Result<Result<MembersResponse, Status>, JoinError> {
+    let response = ask(settings, url.as_str(), dialer).await;
+    let is_silent = |error: &Status| matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded);
+    let was_connected = response.as_ref().is_err_and(|error| !is_silent(error));
+    if was_connected && timeout(settings.first_response_timeout(), dialer.is_etcd(url)).await.unwrap_or(false) {
         return Err(JoinError::Etcd(url.to_string()));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Asks one member, with a time limit.
-pub(super) async fn ask(settings: &Settings, url: &str, dialer: &Dialer) -> Result<MembersResponse, tonic::Status> {
+pub(super) async fn ask(settings: &Settings, url: &str, dialer: &Dialer) -> Result<MembersResponse, Status> {
     let mut client = PeerClient::new(dialer.channel(url, settings)?);
-    let answer = timeout(settings.first_answer_time(), client.members(MembersRequest {})).await;
-    Ok(answer.map_err(|_| tonic::Status::deadline_exceeded("no response in time"))??.into_inner())
+    let response = timeout(settings.first_response_timeout(), client.members(MembersRequest {})).await;
+    Ok(response.map_err(|_| Status::deadline_exceeded("no response in time"))??.into_inner())
 }
 
-pub(super) fn check_version(settings: &Settings, answer: &MembersResponse) -> Result<(), JoinError> {
-    if answer.version > settings.supported_version {
-        return Err(JoinError::TooOld { cluster: answer.version, supported: settings.supported_version });
+pub(super) fn check_version(settings: &Settings, response: &MembersResponse) -> Result<(), JoinError> {
+    if response.version > settings.supported_version {
+        return Err(JoinError::TooOld { cluster: response.version, supported: settings.supported_version });
     }
     Ok(())
 }
 
-pub(super) fn check(settings: &Settings, answer: MembersResponse) -> Result<Joined, JoinError> {
-    check_version(settings, &answer)?;
-    let at_own_urls = answer.members.iter().find(|member| is_own(settings, member));
+pub(super) fn check(settings: &Settings, response: MembersResponse) -> Result<Joined, JoinError> {
+    check_version(settings, &response)?;
+    let at_own_urls = response.members.iter().find(|member| is_own(settings, member));
     // The peer URLs of a member that has lost its data may have been updated since its flags were written.
-    let Some(member) = at_own_urls.or_else(|| answer.members.iter().find(|member| is_described(settings, member)))
+    let Some(member) = at_own_urls.or_else(|| response.members.iter().find(|member| is_described(settings, member)))
     else {
         let own: Vec<_> = settings.initial_advertise_peer_urls.iter().map(Url::as_str).collect();
         return Err(JoinError::NotAdded(own.join(",")));
@@ -267,15 +267,15 @@ pub(super) fn check(settings: &Settings, answer: MembersResponse) -> Result<Join
     }
     // `--initial-cluster` must name every member. It may name more, which are added later.
     let named: Vec<_> = settings.initial_cluster.values().flatten().map(Url::as_str).collect();
-    let mut there: Vec<_> = answer.members.iter().flat_map(|member| &member.peer_urls).map(String::as_str).collect();
+    let mut there: Vec<_> = response.members.iter().flat_map(|member| &member.peer_urls).map(String::as_str).collect();
     there.sort_unstable();
     if !there.iter().all(|url| named.contains(url)) {
-        return Err(JoinError::Others(there.join(",")));
+        return Err(JoinError::MembersDiffer(there.join(",")));
     }
     Ok(Joined {
-        cluster_id: answer.cluster_id,
+        cluster_id: response.cluster_id,
         member_id: member.id,
-        members: answer.members.clone(),
+        members: response.members.clone(),
         ..Joined::default()
     })
 }
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn only_the_configured_cluster_is_joined() {
         let settings = settings("a=http://a:1", "http://b:1");
-        let answer = |members: &[MemberRecord]| MembersResponse {
+        let response = |members: &[MemberRecord]| MembersResponse {
             cluster_id: 9,
             members: members.to_vec(),
             ..MembersResponse::default()
@@ -312,15 +312,15 @@ mod tests {
         let a = member(1, "http://a:1");
         let b = member(2, "http://b:1");
         let c = member(3, "http://c:1");
-        let joined = check(&settings, answer(&[a.clone(), b.clone()])).unwrap();
+        let joined = check(&settings, response(&[a.clone(), b.clone()])).unwrap();
         assert_eq!((joined.cluster_id, joined.member_id, joined.members.len()), (9, 2, 2));
-        let newer = MembersResponse { version: settings.supported_version + 1, ..answer(&[a.clone(), b.clone()]) };
+        let newer = MembersResponse { version: settings.supported_version + 1, ..response(&[a.clone(), b.clone()]) };
         assert!(matches!(check(&settings, newer), Err(JoinError::TooOld { .. })));
-        assert!(matches!(check(&settings, answer(std::slice::from_ref(&a))), Err(JoinError::NotAdded(_))));
-        assert!(matches!(check(&settings, answer(&[a, b.clone(), c])), Err(JoinError::Others(_))));
-        assert!(check(&settings, answer(std::slice::from_ref(&b))).is_ok(), "a is added later");
+        assert!(matches!(check(&settings, response(std::slice::from_ref(&a))), Err(JoinError::NotAdded(_))));
+        assert!(matches!(check(&settings, response(&[a, b.clone(), c])), Err(JoinError::MembersDiffer(_))));
+        assert!(check(&settings, response(std::slice::from_ref(&b))).is_ok(), "a is added later");
         let started = MemberRecord { client_urls: vec!["http://b:2".to_owned()], ..b };
-        assert!(matches!(check(&settings, answer(&[member(1, "http://a:1"), started])), Err(JoinError::Damaged(_))));
+        assert!(matches!(check(&settings, response(&[member(1, "http://a:1"), started])), Err(JoinError::Damaged(_))));
     }
 
     #[test]
@@ -329,9 +329,9 @@ mod tests {
         let settings = Settings { advertise_client_urls, ..settings("a=http://a:1", "http://b:1") };
         let moved =
             MemberRecord { name: "b".into(), client_urls: vec!["http://b:2".into()], ..member(2, "http://b:3") };
-        let answer = MembersResponse { members: vec![member(1, "http://a:1"), moved], ..MembersResponse::default() };
-        assert!(had_data(&settings, &Identity::default(), &answer));
-        assert!(matches!(check(&settings, answer), Err(JoinError::Damaged(Damage::Empty))));
+        let response = MembersResponse { members: vec![member(1, "http://a:1"), moved], ..MembersResponse::default() };
+        assert!(had_data(&settings, &Identity::default(), &response));
+        assert!(matches!(check(&settings, response), Err(JoinError::Damaged(Damage::Empty))));
     }
 
     #[tokio::test(start_paused = true)]
@@ -340,15 +340,15 @@ mod tests {
         let dialer = Dialer::new(|_| {
             let (ours, mut etcd) = tokio::io::duplex(1 << 16);
             tokio::spawn(async move {
-                let answer = match etcd.read_u8().await.unwrap() {
+                let response = match etcd.read_u8().await.unwrap() {
                     b'G' => "HTTP/1.0 200 OK\r\n\r\n{\"OK\":true,\"Now\":\"2026-01-01T00:00:00Z\"}",
                     _ => "HTTP/1.1 404 Not Found\r\n\r\n",
                 };
-                etcd.write_all(answer.as_bytes()).await.unwrap();
+                etcd.write_all(response.as_bytes()).await.unwrap();
                 // The connection stays open.
                 std::future::pending::<()>().await;
             });
-            Box::pin(async { Ok(Box::new(ours) as Box<dyn crate::dial::PeerIo>) })
+            Box::pin(async { Ok(Box::new(ours) as Box<dyn crate::environment::PeerIo>) })
         });
         let settings = settings("a=http://a:1", "http://b:1");
         assert!(matches!(join(&settings, &dialer).await, Err(JoinError::Etcd(url)) if url == "http://a:1"));
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn members_with_loopback_peer_urls_are_reported() {
-        let error = |others: &str, own: &str| no_answer(&settings(others, own)).to_string();
+        let error = |others: &str, own: &str| no_response(&settings(others, own)).to_string();
         let hint = error("default=http://localhost:2380", "http://10.0.0.2:2380");
         assert!(
             hint.contains("http://localhost:2380 can only be reached") && hint.contains("member update ID"),
@@ -372,17 +372,17 @@ mod tests {
 
     #[test]
     fn the_most_recent_membership_is_used() {
-        let answer = |members: &[MemberRecord], removed: &[u64]| {
-            changes(&MembersResponse { members: members.to_vec(), removed: removed.to_vec(), ..Default::default() })
+        let response = |members: &[MemberRecord], removed: &[u64]| {
+            recency(&MembersResponse { members: members.to_vec(), removed: removed.to_vec(), ..Default::default() })
         };
         let (a, b, again) = (member(1, "http://a:1"), member(2, "http://b:1"), member(3, "http://b:1"));
         let started = MemberRecord { client_urls: vec!["http://b:2".to_owned()], ..b.clone() };
         let history = [
-            answer(std::slice::from_ref(&a), &[]),
-            answer(&[a.clone(), b], &[]),
-            answer(&[a.clone(), started], &[]),
-            answer(std::slice::from_ref(&a), &[2]),
-            answer(&[a, again], &[2]),
+            response(std::slice::from_ref(&a), &[]),
+            response(&[a.clone(), b], &[]),
+            response(&[a.clone(), started], &[]),
+            response(std::slice::from_ref(&a), &[2]),
+            response(&[a, again], &[2]),
         ];
         assert!(history.is_sorted_by(|a, b| a < b), "{history:?}");
     }

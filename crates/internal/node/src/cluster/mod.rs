@@ -1,4 +1,5 @@
-//! Cluster membership: how it starts and how it changes.
+//! How a member gets into a cluster: by creating, joining or rejoining it. The safety rules for membership
+//! changes are here too. A running member makes such changes through [`Membership`](crate::Membership).
 
 mod auto;
 mod bootstrap;
@@ -18,7 +19,7 @@ pub(crate) use self::bootstrap::{begin, floor, own};
 pub(crate) use self::ids::new_member_id;
 pub use self::join::{JoinError, ensure_cluster, ensure_new, ensure_no_majority, join};
 pub(crate) use self::join::{has_started, is_described};
-pub(crate) use self::lineage::{AccessNotice, awaited_lineage, fork_if_needed, new_lineage_id};
+pub(crate) use self::lineage::{AccessNotice, awaited_lineage, new_lineage_id};
 pub(crate) use self::reconfiguration::{change_of, may_add, may_promote, may_remove};
 pub use self::rejoin::{Rejoin, RejoinError, Remembered};
 

@@ -4,8 +4,8 @@
 //!
 //! 1. The member stops. If it still ran, it could make promises that the floor doesn't cover.
 //! 2. The leader commits a new entry without it, the *floor*. All that the member has helped to commit precedes it.
-//! 3. The caller sets the data aside. Only step 2 has shown that a majority is intact, so until then this data may be the
-//!    best copy that is left.
+//! 3. The caller sets the data aside. Only step 2 has shown that a majority is intact, so until then this data may be
+//!    the best copy that is left.
 //! 4. The member stores the floor together with its id, so that no crash leaves it with the id alone. From then on, it
 //!    votes only for logs that reach the floor.
 
@@ -25,14 +25,14 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::bootstrap::{Joined, KeptLog, several_members};
-use super::join::{ask, changes, is_described, is_own};
-use crate::dial::Dialer;
+use super::join::{ask, is_described, is_own, recency};
+use crate::environment::Dialer;
 use crate::settings::Settings;
 
 /// Interval of log lines that say what the member is waiting for.
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Election timeouts for which the answers must rule out a return, since their senders may still be catching up.
+/// Number of election timeouts for which a refusal must persist to be final, since its sender may still be catching up.
 const REFUSAL_TIMEOUTS: u32 = 5;
 
 /// The identity and peers that a member remembers after losing its data. Anything may be missing: the flags fill the
@@ -57,13 +57,13 @@ impl Remembered {
         self.log.filter(|_| self.member_id == Some(id))
     }
 
-    /// Checks that the sender of an answer has the data that this member has lost.
-    fn check(&self, answer: &MembersResponse) -> Result<(), RejoinError> {
-        if let Some(own) = self.cluster_id.filter(|own| *own != answer.cluster_id) {
-            return Err(RejoinError::OtherCluster { own, theirs: answer.cluster_id });
+    /// Checks that the responding member has the same cluster and lineage as the lost data.
+    fn check(&self, response: &MembersResponse) -> Result<(), RejoinError> {
+        if let Some(own) = self.cluster_id.filter(|own| *own != response.cluster_id) {
+            return Err(RejoinError::OtherCluster { own, theirs: response.cluster_id });
         }
         // A member that is being repaired has no lineage, and is not the leader.
-        let Lineage { id, parent, .. } = answer.lineage.unwrap_or_default();
+        let Lineage { id, parent, .. } = response.lineage.unwrap_or_default();
         let is_other = id != 0 && self.lineage_id.is_some_and(|own| own != id && own != parent);
         if is_other { Err(RejoinError::OtherLineage) } else { Ok(()) }
     }
@@ -85,38 +85,40 @@ pub enum RejoinError {
     /// This member was removed, or has never been added.
     #[error("this member is not part of the cluster: it was removed, or has other peer URLs there")]
     NotAMember,
-    /// The members that answer belong to another cluster.
+    /// The members that respond belong to another cluster.
     #[error("the other members belong to cluster {theirs:x}, but this one belongs to cluster {own:x}")]
     OtherCluster {
         /// Id of the cluster of this member.
         own: u64,
-        /// Id of the cluster that has answered.
+        /// Id of the cluster that has responded.
         theirs: u64,
     },
-    /// The members that answer have another lineage.
+    /// The members that respond have another lineage.
     #[error("the other members have the data of another lineage: they or this member were restored or forced")]
     OtherLineage,
 }
 
 /// Asks the leader to let this member return without its data.
 ///
-/// The member must have stopped, and its data must stay in place until it is admitted. Then set the data aside, and pass
-/// the result to [`Node::start`](crate::Node::start) with empty storage.
+/// The member must have stopped, and its data must stay in place until it is admitted. Then set the data aside, and
+/// pass the result to [`Node::start`](crate::Node::start) with empty storage.
 ///
-/// A member that [keeps its log](Joined::kept_log) has forgotten no promise, so the answer of any other member is enough.
-/// Start it with that log and an empty store in memory, and keep the damaged store until another one is adopted.
+/// A member that [keeps its log](Joined::kept_log) has forgotten no promise, so the response of any other member is
+/// enough. Start it with that log and an empty store in memory, and keep the damaged store until another one is
+/// adopted.
 pub struct Rejoin<'a> {
     settings: &'a Settings,
     dialer: &'a Dialer,
     remembered: &'a Remembered,
-    /// Peer URLs of the other members, including any learned from their answers.
+    /// Peer URLs of the other members, including any learned from their responses.
     urls: BTreeSet<String>,
-    /// Ids of the cluster and of this member, once an answer has shown them.
+    /// Ids of the cluster and of this member, once a response has shown them.
     ids: Option<(u64, u64)>,
-    next_line: Instant,
+    next_warning: Instant,
 }
 
-/// Returns the answer of an empty member that has had data. Unlike that of a new one, it doesn't allow a new cluster.
+/// Returns the status message of a member that has lost all its data. Unlike that of a new member, it doesn't allow a
+/// new cluster.
 pub(super) fn lost_data(cluster_id: u64, member_id: u64) -> String {
     format!("stentor: member {member_id:x} of cluster {cluster_id:x} has lost all its data")
 }
@@ -136,7 +138,7 @@ impl<'a> Rejoin<'a> {
     pub fn new(settings: &'a Settings, dialer: &'a Dialer, remembered: &'a Remembered) -> Rejoin<'a> {
         let initial = settings.initial_cluster.values().flatten().map(ToString::to_string);
         let urls = initial.chain(remembered.peer_urls.iter().cloned()).filter(|url| !is_advertised(settings, url));
-        Rejoin { settings, dialer, remembered, urls: urls.collect(), ids: None, next_line: Instant::now() }
+        Rejoin { settings, dialer, remembered, urls: urls.collect(), ids: None, next_warning: Instant::now() }
     }
 
     /// Asks the other members. Returns `None` after a pause if they have no leader, or can't be reached. Cancel safe.
@@ -149,7 +151,7 @@ impl<'a> Rejoin<'a> {
                 return Err(RejoinError::Alone);
             }
             let pause = self.settings.election_timeout / 4;
-            let final_at = Instant::now() + self.settings.election_timeout * REFUSAL_TIMEOUTS;
+            let give_up_at = Instant::now() + self.settings.election_timeout * REFUSAL_TIMEOUTS;
             let reason = loop {
                 match self.attempt().await {
                     Ok(joined) if joined.kept_log.is_some() => return Ok(Some(joined)),
@@ -157,13 +159,13 @@ impl<'a> Rejoin<'a> {
                         info!(floor = joined.floor.index, "the leader lets this member rejoin the cluster");
                         return Ok(Some(joined));
                     }
-                    Err(Failure::Refused(error)) if Instant::now() >= final_at => return Err(error),
+                    Err(Failure::Refused(error)) if Instant::now() >= give_up_at => return Err(error),
                     Err(Failure::Refused(_)) => sleep(pause).await,
                     Err(Failure::Unavailable(reason)) => break reason,
                 }
             };
-            if Instant::now() >= self.next_line {
-                self.next_line = Instant::now() + LOG_INTERVAL;
+            if Instant::now() >= self.next_warning {
+                self.next_warning = Instant::now() + LOG_INTERVAL;
                 warn!(reason, "can't rejoin the cluster yet: waiting for a majority of intact members");
             }
             sleep(pause).await;
@@ -180,26 +182,27 @@ impl<'a> Rejoin<'a> {
         }
     }
 
-    /// Returns the status with which this member answers the others if it has neither a store nor a log, once it knows
-    /// its id. They then stop waiting for what it had, so a member with damaged files must not say this.
-    pub fn answer_if_empty(&self) -> Option<Status> {
+    /// Returns the status that this member returns to the others if it has neither a store nor a log, once it knows
+    /// its id. They then stop waiting for its data, so a member whose files are only damaged must not return this.
+    pub fn status_if_empty(&self) -> Option<Status> {
         self.ids.map(|(cluster_id, member_id)| Status::unavailable(lost_data(cluster_id, member_id)))
     }
 
-    /// Asks all members at once, so that those which don't answer cause no delay.
+    /// Asks all members at once, so that those which don't respond cause no delay.
     async fn attempt(&mut self) -> Result<Joined, Failure> {
         let mut calls: FuturesUnordered<_> = self.urls.iter().map(|url| self.call(url)).collect();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some(call) = calls.next().await {
             match call {
                 Some((_, Ok(joined))) => return Ok(joined),
-                Some((answer, Err(failure))) => answers.push((answer, failure)),
+                Some((response, Err(failure))) => responses.push((response, failure)),
                 None => {}
             }
         }
         drop(calls);
-        let is_ours = |answer: &MembersResponse| self.remembered.check(answer).is_ok();
-        let Some((newest, failure)) = answers.into_iter().max_by_key(|(answer, _)| (is_ours(answer), changes(answer)))
+        let is_ours = |response: &MembersResponse| self.remembered.check(response).is_ok();
+        let Some((newest, failure)) =
+            responses.into_iter().max_by_key(|(response, _)| (is_ours(response), recency(response)))
         else {
             return Err(Failure::Unavailable("no other member responds".to_owned()));
         };
@@ -212,18 +215,18 @@ impl<'a> Rejoin<'a> {
         Err(failure)
     }
 
-    /// Asks one member for the membership, and then to rejoin. Returns `None` if it doesn't answer.
+    /// Asks one member for the membership, and then to rejoin. Returns `None` if it doesn't respond.
     async fn call(&self, url: &str) -> Option<(MembersResponse, Result<Joined, Failure>)> {
-        let answer = ask(self.settings, url, self.dialer).await.ok()?;
-        let joined = match own_id(self.settings, self.remembered, &answer) {
+        let response = ask(self.settings, url, self.dialer).await.ok()?;
+        let joined = match own_id(self.settings, self.remembered, &response) {
             Ok(id) => {
-                let joined = timeout(self.settings.time_limit(), self.request(url, id, &answer)).await;
+                let joined = timeout(self.settings.time_limit(), self.request(url, id, &response)).await;
                 let joined = joined.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
                 joined.map_err(|status| Failure::Unavailable(format!("{url}: {}", status.message())))
             }
             Err(error) => Err(Failure::Refused(error)),
         };
-        Some((answer, joined))
+        Some((response, joined))
     }
 
     async fn request(&self, url: &str, member_id: u64, of: &MembersResponse) -> Result<Joined, Status> {
@@ -235,27 +238,27 @@ impl<'a> Rejoin<'a> {
         }
         let sender = Sender { cluster_id: of.cluster_id, member_id, to: of.member_id, ..Sender::default() };
         let mut client = PeerClient::new(self.dialer.channel(url, self.settings)?);
-        let answer = client.rejoin(RejoinRequest { sender: Some(sender) }).await?.into_inner();
-        Ok(joined(answer.members, LogPosition { term: answer.floor_term, index: answer.floor_index }))
+        let response = client.rejoin(RejoinRequest { sender: Some(sender) }).await?.into_inner();
+        Ok(joined(response.members, LogPosition { term: response.floor_term, index: response.floor_index }))
     }
 }
 
-/// Returns the id under which this member can return to the cluster that has given this answer.
-fn own_id(settings: &Settings, remembered: &Remembered, answer: &MembersResponse) -> Result<u64, RejoinError> {
-    remembered.check(answer)?;
-    let with_id = |id| answer.members.iter().find(|member| member.id == id);
-    let at_own_urls = answer.members.iter().find(|member| is_own(settings, member));
+/// Returns the id under which this member can return to the cluster that has given this response.
+fn own_id(settings: &Settings, remembered: &Remembered, response: &MembersResponse) -> Result<u64, RejoinError> {
+    remembered.check(response)?;
+    let with_id = |id| response.members.iter().find(|member| member.id == id);
+    let at_own_urls = response.members.iter().find(|member| is_own(settings, member));
     let (initial, _) = several_members(settings);
-    // The flags come first if they leave no doubt, since the data may have been copied from another member.
-    let own: Option<&MemberRecord> = answer
+    // The flags come first if they are unambiguous, since the data may have been copied from another member.
+    let own: Option<&MemberRecord> = response
         .members
         .iter()
         .find(|member| is_described(settings, member))
         .or_else(|| with_id(remembered.member_id?))
         .or(at_own_urls)
-        .or_else(|| with_id(initial.member_id).filter(|_| initial.cluster_id == answer.cluster_id));
+        .or_else(|| with_id(initial.member_id).filter(|_| initial.cluster_id == response.cluster_id));
     let own = own.ok_or(RejoinError::NotAMember)?;
-    let voters = answer.members.iter().filter(|member| !member.is_learner).count();
+    let voters = response.members.iter().filter(|member| !member.is_learner).count();
     // The others must commit the floor by themselves, which one voter of two can't.
     let needs_majority = !own.is_learner && remembered.log_of(own.id).is_none();
     if needs_majority && voters < 3 { Err(RejoinError::TooFewVoters { voters }) } else { Ok(own.id) }

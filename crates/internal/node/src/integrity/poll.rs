@@ -21,7 +21,7 @@ pub(crate) enum Tally {
     Outvoted(Vec<u64>),
     /// These voters have other data, but no majority agrees.
     Disputed(Vec<u64>),
-    /// No voter is known to differ, but too few have answered.
+    /// No voter is known to differ, but too few have responded.
     Open,
 }
 
@@ -36,7 +36,7 @@ impl Poll {
     }
 
     /// Returns the number of members with a value.
-    pub(crate) fn answers(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.by_member.len()
     }
 
@@ -50,7 +50,8 @@ impl Poll {
         self.by_member.iter().filter(|(_, value)| **value != self.own).map(|(member, _)| *member).collect()
     }
 
-    /// Learners don't count, since each of them may be a copy of the same wrong leader.
+    /// Counts the voters by their values. Learners don't count, since each of them may be
+    /// a copy of the same wrong leader.
     pub(crate) fn tally(&self) -> Tally {
         let voters_with = |is_wanted: &dyn Fn(u64) -> bool| -> Vec<u64> {
             let has_it = |voter: &u64| self.by_member.get(voter).is_some_and(|value| is_wanted(*value));

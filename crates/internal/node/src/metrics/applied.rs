@@ -2,25 +2,25 @@
 
 use stentor_proto::etcdserverpb::response_op::Response;
 use stentor_proto::etcdserverpb::{ResponseOp, TxnResponse};
-use stentor_state::Answer;
+use stentor_state::ApplyResponse;
 
 use super::Handles;
 
 impl Handles {
     /// Counts the operations of an applied write.
-    pub fn count_applied(&self, answer: &Answer) {
-        match answer {
-            Answer::Put(_) => {
+    pub fn count_applied(&self, response: &ApplyResponse) {
+        match response {
+            ApplyResponse::Put(_) => {
                 self.mvcc.put.inc();
             }
-            Answer::DeleteRange(_) => {
+            ApplyResponse::DeleteRange(_) => {
                 self.mvcc.delete.inc();
             }
-            Answer::Txn(txn) => self.count_txn(txn.known()),
-            Answer::LeaseGrant(_) => {
+            ApplyResponse::Txn(txn) => self.count_txn(txn.known()),
+            ApplyResponse::LeaseGrant(_) => {
                 self.lease.granted.inc();
             }
-            Answer::LeaseRevoke { deleted, .. } => {
+            ApplyResponse::LeaseRevoke { deleted, .. } => {
                 self.lease.revoked.inc();
                 self.mvcc.delete.inc_by(*deleted);
             }

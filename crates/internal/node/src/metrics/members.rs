@@ -48,8 +48,8 @@ impl NetworkMetrics {
     }
 
     /// Records the round-trip time of a call to another member.
-    pub(crate) fn answered(&self, by: u64, took: Duration) {
-        self.peer_round_trip_time.get_or_create(&[("To", format!("{by:x}"))]).observe(took.as_secs_f64());
+    pub(crate) fn round_trip(&self, to: u64, took: Duration) {
+        self.peer_round_trip_time.get_or_create(&[("To", format!("{to:x}"))]).observe(took.as_secs_f64());
     }
 
     /// Counts a rejected message from another member.

@@ -66,7 +66,7 @@ impl RequestKind {
 /// Metrics `etcd_server_request_duration_seconds` and similar ones.
 #[derive(Debug)]
 pub struct RequestMetrics {
-    answered: ByKind<2>,
+    completed: ByKind<2>,
     applied: ByKind<3>,
     /// Durations of failed and of successful reads.
     ranges: [Durations; 2],
@@ -74,7 +74,7 @@ pub struct RequestMetrics {
 
 impl RequestMetrics {
     pub(super) fn new(registry: &mut Registry) -> RequestMetrics {
-        let answered = registry.add_with(
+        let completed = registry.add_with(
             Family::<_, _>::new_with_constructor(from_1_ms),
             "etcd_server_request_duration_seconds",
             "Latency of Range and Txn reads, and of key-value, lease and alarm proposals",
@@ -90,15 +90,15 @@ impl RequestMetrics {
             "Duration of reading from the store for a Range call",
         );
         RequestMetrics {
-            answered: ByKind::new(answered, |kind, success| [("type", kind), ("success", success)]),
+            completed: ByKind::new(completed, |kind, success| [("type", kind), ("success", success)]),
             applied: ByKind::new(applied, |kind, success| [("version", "v3"), ("op", kind), ("success", success)]),
             ranges: ["false", "true"].map(|success| ranges.get_or_create_owned(&[("success", success)])),
         }
     }
 
-    /// Records how long a request took until it was answered.
-    pub fn answered(&self, kind: RequestKind, is_ok: bool, took: Duration) {
-        self.answered.observe(kind, is_ok, took);
+    /// Records how long a request took to complete.
+    pub fn completed(&self, kind: RequestKind, is_ok: bool, took: Duration) {
+        self.completed.observe(kind, is_ok, took);
     }
 
     /// Records how long a log entry took to apply.
@@ -147,7 +147,7 @@ mod tests {
     fn request_durations_match_etcds_labels_and_buckets() {
         let (registry, metrics) = metrics();
         assert!(!text(&registry).contains("etcd_server_apply_duration_seconds_count"));
-        metrics.requests.answered(RequestKind::Range, true, Duration::from_millis(3));
+        metrics.requests.completed(RequestKind::Range, true, Duration::from_millis(3));
         metrics.requests.applied(RequestKind::LeaseGrant, false, Duration::from_micros(150));
         metrics.requests.range_read(true, Duration::from_secs(60));
         let text = text(&registry);

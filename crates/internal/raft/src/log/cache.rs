@@ -1,4 +1,4 @@
-//! Cache of the newest entries, which serve most reads: of followers, and of the application.
+//! Cache of the newest entries. Most reads are for these, to replicate or to apply them.
 
 use std::collections::VecDeque;
 
@@ -9,13 +9,13 @@ use super::Entry;
 pub(super) struct Cache {
     entries: VecDeque<Entry>,
     bytes: u64,
-    most: u64,
+    max_bytes: u64,
 }
 
 impl Cache {
-    /// Creates a cache of at most `most` bytes.
-    pub(super) fn new(most: u64) -> Cache {
-        Cache { entries: VecDeque::new(), bytes: 0, most }
+    /// Creates a cache of at most `max_bytes` bytes.
+    pub(super) fn new(max_bytes: u64) -> Cache {
+        Cache { entries: VecDeque::new(), bytes: 0, max_bytes }
     }
 
     /// Index of the first cached entry.
@@ -37,7 +37,7 @@ impl Cache {
         for entry in entries {
             self.bytes += weight(entry);
             self.entries.push_back(entry.clone());
-            while self.bytes > self.most
+            while self.bytes > self.max_bytes
                 && let Some(old) = self.entries.pop_front()
             {
                 self.bytes -= weight(&old);
@@ -53,7 +53,7 @@ impl Cache {
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Cache::new(self.most);
+        *self = Cache::new(self.max_bytes);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Durable writes that bypass the page cache.
 //!
-//! Writing and syncing in one operation saves about a third of the CPU time of a small append: the kernel neither copies
-//! the data into its cache nor searches the cache for modified pages. Direct writes consist of whole blocks, so each one
-//! repeats the last block of the previous one, with the new data behind the old.
+//! Writing and syncing in one operation saves about a third of the CPU time of a small append: the kernel neither
+//! copies the data into its cache nor searches the cache for modified pages. Direct writes consist of whole blocks, so
+//! each one repeats the last block of the previous one, with the new data after the old.
 
 use std::fs::File;
 use std::io;
@@ -33,16 +33,16 @@ pub(super) struct DirectFile {
 struct LastWrite {
     /// True if the file system refused a direct write.
     is_refused: bool,
-    /// Position behind the last write. The incomplete block before it is in `last_block`.
+    /// Offset after the last write. The incomplete block before it is in `last_block`.
     end: Option<u64>,
     last_block: Vec<u8>,
-    /// Memory with an aligned part, for reuse.
+    /// Reused memory, which [`aligned`] cuts the blocks from.
     buffer: Vec<u8>,
 }
 
 impl DirectFile {
-    /// Opens a file. Returns `None` if the system or the file system doesn't support direct writes, or without another
-    /// file descriptor.
+    /// Opens a file. Returns `None` if the system or the file system doesn't support direct writes, or if no file
+    /// descriptor is left.
     #[cfg(target_os = "linux")]
     pub(super) fn open(path: &Path) -> Option<DirectFile> {
         use std::os::unix::fs::OpenOptionsExt;
@@ -60,8 +60,8 @@ impl DirectFile {
     }
 
     /// Writes bytes at an offset and waits until they are durable. Everything up to the end of the last block becomes
-    /// zero. Returns false without writing anything if direct writes are not possible. `cached` is the same file, opened
-    /// for reading through the page cache.
+    /// zero. Returns false without writing anything if direct writes are not possible. `cached` is the same file,
+    /// opened for reading through the page cache.
     pub(super) fn write(&self, cached: &File, bytes: &[u8], offset: u64) -> io::Result<bool> {
         let state = &mut *self.state.lock();
         if state.is_refused || bytes.len() > MAX_BYTES {
@@ -91,8 +91,8 @@ impl DirectFile {
         Ok(true)
     }
 
-    /// Must be called before each write through the page cache.
-    pub(super) fn forget(&self, bytes: usize, offset: u64) {
+    /// Drops the copy of the last block if this range overlaps it. Call this before each write through the page cache.
+    pub(super) fn invalidate(&self, bytes: usize, offset: u64) {
         let state = &mut *self.state.lock();
         let last_block = state.end.map(|end| end - end % BLOCK as u64..end);
         if last_block.is_some_and(|block| offset < block.end && offset + bytes as u64 > block.start) {
@@ -139,7 +139,7 @@ mod tests {
                 0 => end = rng.random_range(0..expected.len() / 2),
                 1 => {
                     let at = rng.random_range(0..=end);
-                    direct.forget(bytes.len(), at as u64);
+                    direct.invalidate(bytes.len(), at as u64);
                     file.write_all_at(&bytes, at as u64).unwrap();
                     expected[at..at + bytes.len()].copy_from_slice(&bytes);
                     cached += 1;

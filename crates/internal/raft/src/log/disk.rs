@@ -8,12 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::NOTE;
+use super::END_MARKER;
 use super::direct::DirectFile;
 #[cfg(windows)]
 use super::windows::FileExt;
 
-/// A flat directory of files, and the [note of the log's end](NOTE), which is outside of it. Changes survive a power
+/// A flat directory of files, and the [log's end marker](END_MARKER), which is outside of it. Changes survive a power
 /// failure only after syncing: changes of names with [`Disk::sync`], of contents with [`File::sync`].
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Lists all files, in any order.
@@ -52,17 +52,17 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// The sync failed. It is unknown which changes are durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Opens the note of the log's end for reading and writing.
+    /// Opens the log's end marker for reading and writing.
     ///
     /// # Errors
     /// [`io::ErrorKind::NotFound`] if it doesn't exist; it can't be opened.
-    fn open_note(&self) -> io::Result<Arc<dyn File>>;
+    fn open_end_marker(&self) -> io::Result<Arc<dyn File>>;
 
-    /// Creates an empty note, and makes its name durable.
+    /// Creates an empty end marker, and makes its name durable.
     ///
     /// # Errors
     /// It exists or can't be created.
-    fn create_note(&self) -> io::Result<Arc<dyn File>>;
+    fn create_end_marker(&self) -> io::Result<Arc<dyn File>>;
 }
 
 /// A file with reads and writes at byte offsets.
@@ -85,9 +85,9 @@ pub trait File: fmt::Debug + Send + Sync {
     /// The write failed. Any part may have been written.
     fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Writes all bytes at an offset and makes them durable, in one operation. Earlier writes may remain unsynced. Bytes
-    /// after the written ones may become zero. Returns false without writing anything if this is not possible or has no
-    /// advantage; then use [`write`](File::write) and [`sync`](File::sync).
+    /// Writes all bytes at an offset and makes them durable, in one operation. Earlier writes may remain unsynced.
+    /// Bytes after the written ones may become zero. Returns false without writing anything if this is not possible or
+    /// has no advantage; then use [`write`](File::write) and [`sync`](File::sync).
     ///
     /// # Errors
     /// The write failed. Any part may have been written.
@@ -109,8 +109,8 @@ const LOCK: &str = "LOCK";
 #[derive(Clone, Debug)]
 pub struct SystemDisk {
     path: PathBuf,
-    /// Directory of the note.
-    outside: PathBuf,
+    /// Directory of the end marker.
+    marker_directory: PathBuf,
     /// `None` if opened read-only.
     owned: Option<Arc<Owned>>,
 }
@@ -134,11 +134,11 @@ impl Drop for Owned {
 
 impl SystemDisk {
     /// Locks a directory for exclusive use until this and all clones are dropped. Creates it if it doesn't exist.
-    /// The note of the log's end is kept in the existing directory `outside`.
+    /// The log's end marker is kept in the existing directory `marker_directory`.
     ///
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] if it is in use, by this or another process; the directory can't be created.
-    pub fn new(path: impl Into<PathBuf>, outside: impl Into<PathBuf>) -> io::Result<SystemDisk> {
+    pub fn new(path: impl Into<PathBuf>, marker_directory: impl Into<PathBuf>) -> io::Result<SystemDisk> {
         let path = path.into();
         if !path.is_dir() {
             fs::create_dir_all(&path)?;
@@ -155,12 +155,12 @@ impl SystemDisk {
             fs::TryLockError::Error(error) => error,
         })?;
         let owned = Owned { lock, directory };
-        Ok(SystemDisk { path, outside: outside.into(), owned: Some(Arc::new(owned)) })
+        Ok(SystemDisk { path, marker_directory: marker_directory.into(), owned: Some(Arc::new(owned)) })
     }
 
-    /// Opens an existing directory for a [`Reading`](super::Reading), without locking or writing.
-    pub fn read_only(path: impl Into<PathBuf>, outside: impl Into<PathBuf>) -> SystemDisk {
-        SystemDisk { path: path.into(), outside: outside.into(), owned: None }
+    /// Opens an existing directory for a [`ReadOnlyLog`](super::ReadOnlyLog), without locking or writing.
+    pub fn read_only(path: impl Into<PathBuf>, marker_directory: impl Into<PathBuf>) -> SystemDisk {
+        SystemDisk { path: path.into(), marker_directory: marker_directory.into(), owned: None }
     }
 
     fn opened(&self, name: &str, options: &mut fs::OpenOptions) -> io::Result<Arc<dyn File>> {
@@ -204,14 +204,15 @@ impl Disk for SystemDisk {
         }
     }
 
-    fn open_note(&self) -> io::Result<Arc<dyn File>> {
-        let file = fs::File::options().read(true).write(self.owned.is_some()).open(self.outside.join(NOTE))?;
+    fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
+        let file =
+            fs::File::options().read(true).write(self.owned.is_some()).open(self.marker_directory.join(END_MARKER))?;
         Ok(Arc::new(SystemFile { file, direct: None }))
     }
 
-    fn create_note(&self) -> io::Result<Arc<dyn File>> {
-        let file = fs::File::create_new(self.outside.join(NOTE))?;
-        fs::File::open(&self.outside)?.sync_all()?;
+    fn create_end_marker(&self) -> io::Result<Arc<dyn File>> {
+        let file = fs::File::create_new(self.marker_directory.join(END_MARKER))?;
+        fs::File::open(&self.marker_directory)?.sync_all()?;
         Ok(Arc::new(SystemFile { file, direct: None }))
     }
 }
@@ -230,6 +231,7 @@ impl File for SystemFile {
 
     fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         match self.file.read_exact_at(buffer, offset) {
+            // Retry once, so that a transient error doesn't count as damage.
             Err(error) if super::error::is_bad_sector(&error) => self.file.read_exact_at(buffer, offset),
             read => read,
         }
@@ -237,7 +239,7 @@ impl File for SystemFile {
 
     fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if let Some(direct) = &self.direct {
-            direct.forget(bytes.len(), offset);
+            direct.invalidate(bytes.len(), offset);
         }
         self.file.write_all_at(bytes, offset)
     }

@@ -39,7 +39,7 @@ pub struct HardState {
     pub commit: u64,
 }
 
-/// When an append returns.
+/// Whether an append waits for the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// Returns after the data is on disk. This append and all earlier ones survive a power failure.
@@ -59,14 +59,14 @@ pub struct Options {
     pub cached_bytes: u64,
     /// Number of bytes by which a new segment is initially preallocated with zeros. Grows with the segment up to
     /// sixteen times this size. Default: 256 KiB.
-    pub write_ahead_bytes: u64,
-    /// Keep the files of purged entries, so that [`Reading`](super::Reading) still finds them: the log grows
+    pub preallocation_bytes: u64,
+    /// Keep the files of purged entries, so that [`ReadOnlyLog`](super::ReadOnlyLog) still finds them: the log grows
     /// without bound. Default false.
     pub keeps_purged: bool,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { segment_bytes: 64 << 20, cached_bytes: 16 << 20, write_ahead_bytes: 256 << 10, keeps_purged: false }
+        Options { segment_bytes: 64 << 20, cached_bytes: 16 << 20, preallocation_bytes: 256 << 10, keeps_purged: false }
     }
 }

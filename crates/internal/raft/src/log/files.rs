@@ -31,8 +31,8 @@ impl Segment {
     }
 
     /// Extends the file with zeros to the given length. If the disk is full, extends it as far as possible.
-    pub(super) fn lengthen(&mut self, bytes: u64) -> io::Result<()> {
-        let result = lengthen(&*self.file, self.bytes, bytes);
+    pub(super) fn extend(&mut self, bytes: u64) -> io::Result<()> {
+        let result = extend(&*self.file, self.bytes, bytes);
         self.bytes = match &result {
             Ok(()) => self.bytes.max(bytes),
             Err(_) => self.file.bytes()?.max(self.bytes),
@@ -92,7 +92,7 @@ fn spare_name(number: u64) -> String {
     format!("{number:016x}.spare")
 }
 
-fn lengthen(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
+fn extend(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
     for at in (from..to).step_by(PIECE) {
         file.write(&ZEROS[..(to - at).min(PIECE as u64) as usize], at)?;
     }
@@ -126,8 +126,9 @@ impl Files {
     /// Creates a segment of at least `bytes` bytes from a spare or a new file, and writes its header. Its name is
     /// durable, but its content isn't.
     ///
-    /// A header marks the end of the previous segment, so one that reappeared after a crash would hide later appends to
-    /// that segment. Therefore the name is synced first: a header never waits in a spare file, where recovery can't see it.
+    /// A header ends the previous segment, so a header that reappeared after a crash would hide later appends to that
+    /// segment. The rename is therefore synced before the header is written. Otherwise a crash could leave the header
+    /// in a spare file, where recovery doesn't look.
     pub(super) fn take(&mut self, header: &SegmentHeader, bytes: u64) -> io::Result<Segment> {
         let number = header.number;
         let name = segment_name(number);
@@ -141,15 +142,15 @@ impl Files {
         };
         let mut segment = Segment { number, file, bytes: length, mark: header.mark() };
         let discard = || self.disk.remove(&name).and_then(|()| self.disk.sync());
-        if let Err(error) = segment.lengthen(bytes).and_then(|()| self.disk.sync()) {
+        if let Err(error) = segment.extend(bytes).and_then(|()| self.disk.sync()) {
             if let Err(error) = discard() {
                 tracing::warn!(%name, %error, "can't remove an unused log file");
             }
             return Err(error);
         }
         if let Err(error) = segment.file.write(&header.encode(), 0) {
-            // The header may have been written nevertheless, so the log must stop if the file can't be removed. Wrapping
-            // the error keeps the caller from treating it as a full disk, which it would retry.
+            // The header may have been written nevertheless, so the log must stop if the file can't be removed.
+            // Wrapping the error keeps the caller from treating it as a full disk, which it would retry.
             discard().map_err(io::Error::other)?;
             return Err(error);
         }
@@ -191,14 +192,14 @@ impl Files {
             return Ok(false);
         }
         let bytes = (spare.bytes + piece).min(segment_bytes);
-        lengthen(&*spare.file, spare.bytes, bytes).map_err(|e| exhausted_or_io("write", &spare.name, e))?;
+        extend(&*spare.file, spare.bytes, bytes).map_err(|e| exhausted_or_io("write", &spare.name, e))?;
         spare.bytes = bytes;
         spare.file.sync().map_err(failed_to("sync", &spare.name))?;
         Ok(true)
     }
 }
 
-/// Classifies an error that left the log unchanged.
+/// Converts an error that left the log unchanged: to [`LogError::Exhausted`] if a retry may succeed.
 pub(super) fn exhausted_or_io(action: &'static str, file: &str, error: io::Error) -> LogError {
     if is_exhausted(&error) { LogError::Exhausted(error) } else { LogError::io(action, file, error) }
 }

@@ -177,7 +177,7 @@ impl Mark {
     }
 }
 
-/// Shows that a sector was written as a part of a certain frame.
+/// A value at the end of each sector, which shows that the sector was written as part of a particular frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stamp(u64);
 
@@ -191,7 +191,7 @@ impl Stamp {
     }
 
     /// Returns whether every sector of this frame was written. `bytes` starts at the frame's offset `at`.
-    pub(super) fn is_everywhere(self, bytes: &[u8], at: usize) -> bool {
+    pub(super) fn is_in_all_sectors(self, bytes: &[u8], at: usize) -> bool {
         let mut first = None;
         for (nth, word) in bytes.as_chunks::<STAMP>().0.iter().enumerate() {
             let word = u64::from_le_bytes(*word);
@@ -250,8 +250,8 @@ pub(super) struct Frame {
     pub bytes: usize,
 }
 
-/// Divides `length` bytes of a frame at offset `at` into the pieces between its stamps. Returns the range of each piece,
-/// and the number of bytes by which the stamps before it move it.
+/// Divides `length` bytes of a frame at offset `at` into the pieces between its stamps. Returns the range of each
+/// piece, and the number of bytes by which the stamps before it move it.
 fn pieces(length: usize, at: usize) -> impl DoubleEndedIterator<Item = (Range<usize>, usize)> + ExactSizeIterator {
     let first = PIECE - at % SECTOR;
     (0..(at % SECTOR + length).div_ceil(PIECE)).map(move |nth| {
@@ -266,8 +266,8 @@ pub(super) fn stored_bytes(length: usize, at: usize) -> usize {
     padded + pieces(padded, at).len() * STAMP
 }
 
-/// Returns the size that such a frame has at most, at any offset.
-pub(super) fn most_stored_bytes(length: usize) -> usize {
+/// Returns the maximum of [`stored_bytes`] over all offsets.
+pub(super) fn max_stored_bytes(length: usize) -> usize {
     stored_bytes(length, PIECE)
 }
 

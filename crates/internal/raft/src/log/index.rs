@@ -20,7 +20,7 @@ pub(super) struct FrameLocation {
 #[derive(Clone, Copy, Debug)]
 struct Group {
     first: u64,
-    place: FrameLocation,
+    location: FrameLocation,
 }
 
 /// Consecutive entries of the same term, up to the start of the next run.
@@ -36,7 +36,8 @@ pub(super) struct Index {
     last: LogPosition,
     groups: VecDeque<Group>,
     runs: VecDeque<Run>,
-    /// Entries up to this index, if they are after the start, were not found in any frame.
+    /// The entries after the start and up to this index are announced by a segment's header, but were not found in any
+    /// frame.
     absent: u64,
 }
 
@@ -72,21 +73,21 @@ impl Index {
 
     /// Returns the segment with the first entry.
     pub(super) fn first_segment(&self) -> Option<u64> {
-        self.groups.front().map(|group| group.place.segment)
+        self.groups.front().map(|group| group.location.segment)
     }
 
     /// Returns the index of the last entry in a segment before this one, or the start if there is none.
     pub(super) fn last_before(&self, segment: u64) -> u64 {
-        let earlier = self.groups.partition_point(|group| group.place.segment < segment);
+        let earlier = self.groups.partition_point(|group| group.location.segment < segment);
         self.groups.get(earlier).map_or(self.last.index, |group| group.first - 1).max(self.start.index)
     }
 
     /// Adds consecutive entries of one frame, replacing all from the first index on. The first index must be accepted.
-    pub(super) fn append(&mut self, positions: impl Iterator<Item = LogPosition>, place: FrameLocation) {
+    pub(super) fn append(&mut self, positions: impl Iterator<Item = LogPosition>, location: FrameLocation) {
         for (nth, position) in positions.enumerate() {
             if nth == 0 {
                 self.truncate(position.index);
-                self.groups.push_back(Group { first: position.index, place });
+                self.groups.push_back(Group { first: position.index, location });
             }
             if self.runs.back().is_none_or(|run| run.term != position.term) {
                 self.runs.push_back(Run { first: position.index, term: position.term });
@@ -149,7 +150,7 @@ impl Index {
         let after = self.groups.partition_point(|group| group.first <= index);
         let group = after.checked_sub(1).and_then(|at| self.groups.get(at)).ok_or(Unavailable::Purged)?;
         let end = self.groups.get(after).map_or(self.last.index.saturating_add(1), |next| next.first);
-        Ok((group.place, group.first..end))
+        Ok((group.location, group.first..end))
     }
 }
 
@@ -161,20 +162,20 @@ mod tests {
         LogPosition { term, index }
     }
 
-    fn place(segment: u64) -> FrameLocation {
+    fn location(segment: u64) -> FrameLocation {
         FrameLocation { segment, offset: 0, bytes: 1 }
     }
 
     #[test]
     fn the_index_supports_overwriting_and_purging() {
         let mut index = Index::new(at(1, 10), at(1, 10));
-        index.append([at(1, 11), at(2, 12), at(2, 13)].into_iter(), place(1));
-        index.append([at(2, 14)].into_iter(), place(2));
-        index.append([at(3, 13), at(3, 14), at(4, 15)].into_iter(), place(3));
+        index.append([at(1, 11), at(2, 12), at(2, 13)].into_iter(), location(1));
+        index.append([at(2, 14)].into_iter(), location(2));
+        index.append([at(3, 13), at(3, 14), at(4, 15)].into_iter(), location(3));
         assert_eq!([10, 11, 12, 13, 14, 15].map(|n| index.term(n)), [Ok(1), Ok(1), Ok(2), Ok(3), Ok(3), Ok(4)]);
         assert_eq!((index.term(9), index.term(16)), (Err(Unavailable::Purged), Err(Unavailable::Beyond)));
-        assert_eq!(index.find(12), Ok((place(1), 11..13)));
-        assert_eq!(index.find(15), Ok((place(3), 13..16)));
+        assert_eq!(index.find(12), Ok((location(1), 11..13)));
+        assert_eq!(index.find(15), Ok((location(3), 13..16)));
         index.purge(at(2, 12));
         assert_eq!((index.first_segment(), index.term(12), index.term(13)), (Some(3), Ok(2), Ok(3)));
         assert!(index.accepts(13) && index.accepts(16) && !index.accepts(12) && !index.accepts(17));
@@ -186,7 +187,7 @@ mod tests {
     fn missing_entries_are_reported_until_they_are_purged() {
         let mut index = Index::new(at(1, 10), at(2, 20));
         assert!(!index.is_complete());
-        index.append([at(3, 18)].into_iter(), place(1));
+        index.append([at(3, 18)].into_iter(), location(1));
         index.purge(at(1, 16));
         assert!(!index.is_complete());
         index.purge(at(2, 17));

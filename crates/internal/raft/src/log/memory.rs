@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{File, NOTE};
+use super::{END_MARKER, File};
 
 /// A disk that can be emptied at once.
 pub trait Clear: super::Disk {
-    /// Removes all files, including the note.
+    /// Removes all files, including the end marker.
     fn clear(&self);
 }
 
@@ -42,7 +42,7 @@ impl Clear for Disk {
 
 impl super::Disk for Disk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.0.lock().keys().filter(|name| *name != NOTE).cloned().collect())
+        Ok(self.0.lock().keys().filter(|name| *name != END_MARKER).cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
@@ -66,12 +66,12 @@ impl super::Disk for Disk {
         Ok(())
     }
 
-    fn open_note(&self) -> io::Result<Arc<dyn File>> {
-        self.open(NOTE)
+    fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
+        self.open(END_MARKER)
     }
 
-    fn create_note(&self) -> io::Result<Arc<dyn File>> {
-        self.create(NOTE)
+    fn create_end_marker(&self) -> io::Result<Arc<dyn File>> {
+        self.create(END_MARKER)
     }
 }
 

@@ -14,11 +14,11 @@
 //!   *sequence number* increases by one with each frame. The *epoch* increases by one whenever the log is opened, which
 //!   writes and syncs a frame of its own before anything else: discarded frames have an older epoch and never reappear.
 //! - A crash leaves some sectors of unsynced frames with their previous content. The log is truncated there, with a
-//!   warning: the lost data was never acknowledged. Anything else is damage, and the log is refused. An unreadable frame
-//!   is damaged if the *stamps* in its sectors show that all of them were written, or if it is known to have been synced.
-//!   For this, each frame records up to which sequence number and which length its file was synced, a segment is synced
-//!   completely before the next one is started, and the *note* outside of the log's directory names the last synced
-//!   frame.
+//!   warning: the lost data was never acknowledged. Anything else is damage, and the log is refused. An unreadable
+//!   frame is damaged if the *stamps* in its sectors show that all of them were written, or if it is known to have been
+//!   synced. For this, each frame records up to which sequence number and which length its file was synced, a segment
+//!   is synced completely before the next one is started, and the *end marker* outside of the log's directory names the
+//!   last synced frame.
 //! - After a failed sync the operating system may consider unwritten data as written. Therefore, opening a log rewrites
 //!   everything that may not have been synced, and then syncs it.
 //!
@@ -43,19 +43,19 @@
 mod cache;
 mod direct;
 mod disk;
+mod end_marker;
 mod entry;
 mod error;
 mod files;
 mod format;
 mod index;
 pub mod memory;
-mod note;
 #[cfg(feature = "simulation")]
 pub mod parse;
 mod read;
-mod reading;
+mod read_only;
 mod recovery;
-mod remains;
+mod salvage;
 #[cfg(windows)]
 mod windows;
 mod write;
@@ -67,19 +67,19 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 pub use disk::{Disk, File, SystemDisk};
+pub use end_marker::END_MARKER;
 pub use entry::{Durability, Entry, EntryKind, HardState, Options};
 pub use error::{LogError, ReadError, Unavailable};
-pub use note::NOTE;
-pub use reading::{Reading, Span};
-pub use remains::Remains;
+pub use read_only::{ReadOnlyLog, Span};
+pub use salvage::SalvagedLog;
 pub use stentor_proto::LogPosition;
 
 use cache::Cache;
+use end_marker::{End, EndMarker, StoredMarker};
 use error::failed_to;
 use files::{Files, Segment, segment_name};
 use format::{FIRST_FRAME, Kind, SegmentHeader};
 use index::Index;
-use note::{End, Note, Noted};
 use recovery::{Replay, Scope};
 
 /// Minimum size of a segment in bytes.
@@ -107,9 +107,9 @@ pub struct Log {
     /// Number of writes that have failed, modulo 2^16.
     failed_writes: u16,
     /// `None` while the log is being created or opened.
-    note: Option<Note>,
-    /// The last frame, until it is synced and noted.
-    unnoted: Option<End>,
+    end_marker: Option<EndMarker>,
+    /// The last frame, until it is synced and the end marker names it.
+    unmarked: Option<End>,
     index: Index,
     cache: Cache,
     hard_state: HardState,
@@ -123,7 +123,7 @@ impl Log {
     /// Creates an empty log whose first entry follows `start`. The log is durable when this returns.
     ///
     /// # Errors
-    /// [`LogError::Exists`] if there is a log. Remains of an interrupted creation are removed instead.
+    /// [`LogError::Exists`] if there is a log. Files left by an interrupted creation are removed instead.
     /// [`LogError::Corrupt`] and [`LogError::Version`] if the existing log can't be opened. [`LogError::Misplaced`] for
     /// an index of 2^62 or more. Errors of the file system.
     pub fn create(disk: Arc<dyn Disk>, start: LogPosition, options: Options) -> Result<Log, LogError> {
@@ -150,41 +150,42 @@ impl Log {
         };
         let mut files = Files::new(disk, Default::default());
         let current = files
-            .take(&header, options.write_ahead_bytes)
+            .take(&header, options.preallocation_bytes)
             .map_err(|e| files::exhausted_or_io("create", &segment_name(1), e))?;
         let mut log = Log::of(files, current, Replay::new(&header, Scope::Log, None), options);
-        // Header, first frame, note: each is durable before the next. Recovery takes a later one without the earlier
-        // ones for damage, and would refuse the remains of an interrupted creation.
+        // Sync the header, the first frame and the end marker in this order. Recovery treats a later one without the
+        // earlier ones as damage, and would refuse to start after an interrupted creation.
         log.sync_file()?;
         log.begin_epoch(1)?;
-        log.begin_note()?;
+        log.open_end_marker()?;
         Ok(log)
     }
 
     /// Opens an existing log. Returns `None` if there has never been one.
     ///
-    /// A note of the log's end that is missing, unreadable or of another log is replaced, with a warning. The caller
-    /// must check the [id](Log::id) of the log before changing it.
+    /// An end marker that is missing, unreadable or of another log is replaced, with a warning. The caller must check
+    /// the [id](Log::id) of the log before changing it.
     ///
     /// # Errors
-    /// [`LogError::Corrupt`] if the log is damaged or incomplete, and [`LogError::Version`] if it was written by a newer
-    /// version; in both cases no file is changed. [`LogError::Exhausted`] if there is no space for a few bytes. Errors of the file system.
+    /// [`LogError::Corrupt`] if the log is damaged or incomplete, and [`LogError::Version`] if it was written by a
+    /// newer version; in both cases no file is changed. [`LogError::Exhausted`] if there is no space for a few bytes.
+    /// Errors of the file system.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Option<Log>, LogError> {
         let options = checked(options);
         let Some(found) = recovery::find(&*disk, Scope::Log)? else { return Ok(None) };
         if let Some((name, offset)) = &found.state.torn {
             tracing::warn!(%name, offset, "truncated an incomplete append at the end of the log");
         }
-        let is_note_foreign = found.noted.end().is_some_and(|end| end.salt != found.state.salt);
-        let problem = match found.noted {
-            Noted::Missing => Some("is missing"),
-            Noted::Unreadable => Some("is unreadable"),
-            Noted::End(_) => is_note_foreign.then_some("belongs to another log"),
+        let is_marker_foreign = found.marker.end().is_some_and(|end| end.salt != found.state.salt);
+        let problem = match found.marker {
+            StoredMarker::Missing => Some("is missing"),
+            StoredMarker::Unreadable => Some("is unreadable"),
+            StoredMarker::End(_) => is_marker_foreign.then_some("belongs to another log"),
         };
         if let Some(problem) = problem {
             tracing::warn!(
-                name = NOTE,
-                "the note of the log's end {problem}: can't check that the log is the newest one"
+                name = END_MARKER,
+                "the log's end marker {problem}: can't check that the log is the newest one"
             );
         }
         let mut leftovers = Vec::from_iter(found.unfinished);
@@ -209,14 +210,14 @@ impl Log {
         }
         drop(possibly_unsynced);
         log.synced = log.next.saturating_sub(1);
-        // Exceed the epochs of discarded frames too. They are still in the file, and one with the right sequence number
-        // could otherwise continue the new frames.
+        // The new epoch must exceed those of discarded frames too. They are still in the file, and one with the right
+        // sequence number could otherwise continue the new frames.
         log.begin_epoch(newest_epoch.saturating_add(1))?;
-        if is_note_foreign {
-            // The log may be the misplaced file, not the note. Keep the note until the caller changes the log.
-            log.unnoted = None;
+        if is_marker_foreign {
+            // The marker may be right and the log misplaced, so keep the marker until the caller changes the log.
+            log.unmarked = None;
         }
-        log.begin_note()?;
+        log.open_end_marker()?;
         // Only now is the last purge known to be durable.
         log.retire();
         Ok(Some(log))
@@ -238,8 +239,8 @@ impl Log {
             frame: Vec::new(),
             synced_bytes: 0,
             failed_writes: 0,
-            note: None,
-            unnoted: None,
+            end_marker: None,
+            unmarked: None,
             failed: None,
             options,
         }
@@ -279,8 +280,8 @@ impl Log {
         self.current.bytes + self.files.bytes()
     }
 
-    /// Returns the index through which to [purge](Log::purge), so that the log keeps `bytes` and less than two files more.
-    /// If it is that small already, this is its start.
+    /// Returns the index up to which to [purge](Log::purge) in order to keep at least `bytes` bytes, plus at most two
+    /// segments. Returns the log's start if it is that small already.
     pub fn excess(&self, bytes: u64) -> u64 {
         // The current file isn't counted, since it may still be empty.
         let mut kept = 0;
@@ -311,7 +312,7 @@ impl Log {
     }
 }
 
-/// Returns whether a file in the directory of a log belongs to the log, judging by its name.
+/// Returns whether a file in the directory of a log has the name of one of the log's files.
 pub fn is_log_file(name: &str) -> bool {
     files::Name::of(name).is_some()
 }
@@ -319,6 +320,6 @@ pub fn is_log_file(name: &str) -> bool {
 /// Ensures that a segment has room for its header.
 fn checked(options: Options) -> Options {
     let segment_bytes = options.segment_bytes.max(SEGMENT_MIN);
-    let write_ahead_bytes = options.write_ahead_bytes.clamp(FIRST_FRAME as u64, segment_bytes);
-    Options { segment_bytes, write_ahead_bytes, ..options }
+    let preallocation_bytes = options.preallocation_bytes.clamp(FIRST_FRAME as u64, segment_bytes);
+    Options { segment_bytes, preallocation_bytes, ..options }
 }

@@ -45,9 +45,9 @@ impl Log {
         let mut next = from;
         let mut part = Part::default();
         while next < to.min(cached) {
-            let (place, indexes) = index.find(next)?;
+            let (location, indexes) = index.find(next)?;
             let (last, _) = index.find(to.min(cached) - 1)?;
-            let entries = self.read(&mut part, place, indexes.start, last)?;
+            let entries = self.read(&mut part, location, indexes.start, last)?;
             let end = indexes.end.min(to);
             for entry in entries.into_iter().filter(|entry| (next..end).contains(&entry.position.index)) {
                 if is_beyond_limit(&entry) {
@@ -72,25 +72,25 @@ impl Log {
     fn read(
         &self,
         part: &mut Part,
-        place: FrameLocation,
+        location: FrameLocation,
         first: u64,
         last: FrameLocation,
     ) -> Result<Vec<Entry>, ReadError> {
-        let corrupt = || ReadError::Corrupt { file: segment_name(place.segment), offset: place.offset };
-        let segment = self.segment(place.segment).ok_or_else(corrupt)?;
-        if part.get(place).is_none() {
-            let end = if last.segment == place.segment { last.offset + last.bytes as u64 } else { segment.bytes };
-            let following = usize::try_from(end.saturating_sub(place.offset)).unwrap_or(READ_AT_ONCE);
-            let mut bytes = vec![0; following.min(READ_AT_ONCE).max(place.bytes)];
-            segment.file.read(&mut bytes, place.offset).map_err(|source| match source.kind() {
+        let corrupt = || ReadError::Corrupt { file: segment_name(location.segment), offset: location.offset };
+        let segment = self.segment(location.segment).ok_or_else(corrupt)?;
+        if part.get(location).is_none() {
+            let end = if last.segment == location.segment { last.offset + last.bytes as u64 } else { segment.bytes };
+            let following = usize::try_from(end.saturating_sub(location.offset)).unwrap_or(READ_AT_ONCE);
+            let mut bytes = vec![0; following.min(READ_AT_ONCE).max(location.bytes)];
+            segment.file.read(&mut bytes, location.offset).map_err(|source| match source.kind() {
                 io::ErrorKind::UnexpectedEof => corrupt(),
                 _ if super::error::is_bad_sector(&source) => corrupt(),
                 _ => ReadError::Io { file: segment.name(), source },
             })?;
-            *part = Part { segment: place.segment, offset: place.offset, bytes };
+            *part = Part { segment: location.segment, offset: location.offset, bytes };
         }
-        let bytes = part.get(place).ok_or_else(corrupt)?;
-        let entries = format::entries_of(bytes, place.offset as usize, segment.mark);
+        let bytes = part.get(location).ok_or_else(corrupt)?;
+        let entries = format::entries_of(bytes, location.offset as usize, segment.mark);
         entries.filter(|entries| entries.first().is_some_and(|e| e.position.index == first)).ok_or_else(corrupt)
     }
 
@@ -113,9 +113,9 @@ struct Part {
 
 impl Part {
     /// Returns a frame if it is in the buffer.
-    fn get(&self, place: FrameLocation) -> Option<&[u8]> {
-        let from = usize::try_from(place.offset.checked_sub(self.offset)?).ok()?;
-        let end = from.checked_add(place.bytes)?;
-        self.bytes.get(from..end).filter(|_| place.segment == self.segment)
+    fn get(&self, location: FrameLocation) -> Option<&[u8]> {
+        let from = usize::try_from(location.offset.checked_sub(self.offset)?).ok()?;
+        let end = from.checked_add(location.bytes)?;
+        self.bytes.get(from..end).filter(|_| location.segment == self.segment)
     }
 }

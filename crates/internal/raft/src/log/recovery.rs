@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::disk::{Disk, File};
+use super::end_marker::{End, StoredMarker};
 use super::error::failed_to;
 use super::files::{Name, Segment, list, segment_name};
 use super::format::{self, FIRST_FRAME, Frame, Kind, Mark, NoHeader, Payload, SegmentHeader, Stamp};
 use super::index::{FrameLocation, Index};
-use super::note::{End, Noted};
 use super::{HardState, LogError};
 
 /// A recovered log.
@@ -27,7 +27,7 @@ pub(super) struct RecoveredLog {
     pub unfinished: Option<String>,
     /// Segments of this log that a crash has brought back after they were purged.
     pub purged: Vec<String>,
-    pub noted: Noted,
+    pub marker: StoredMarker,
 }
 
 /// A file with the name of a segment.
@@ -56,7 +56,7 @@ pub(super) enum Scope {
 
 /// Finds and reads the whole log. Changes nothing.
 pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>, LogError> {
-    let noted = Noted::read(disk)?;
+    let marker = StoredMarker::read(disk)?;
     let mut candidates = BTreeMap::new();
     let mut has_spare = false;
     for (name, kind) in list(disk)? {
@@ -65,18 +65,18 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
             Name::Spare => has_spare = true,
         }
     }
-    // A note or a spare file proves that there was a log. A member that took a lost log for a new one would forget its
-    // vote and the entries that it has acknowledged.
-    if noted == Noted::Missing && !has_spare && was_never_created(&candidates)? {
+    // An end marker or a spare file proves that there was a log. A member that mistook a lost log for a new one would
+    // forget its vote and the entries that it has acknowledged.
+    if marker == StoredMarker::Missing && !has_spare && was_never_created(&candidates)? {
         return Ok(None);
     }
-    check_salts(&candidates, noted)?;
+    check_salts(&candidates, marker)?;
     let unfinished = take_unfinished(&mut candidates)?;
     // Go backwards from the newest segment. Purged ones are retired without a sync, so a crash can bring back any of
     // them. Whether a gap matters shows only after the purges were replayed.
     let mut chain = VecDeque::new();
     let mut number = candidates.last_key_value().map_or(0, |(number, _)| *number);
-    while let Some(segment) = candidates.get(&number).and_then(|candidate| candidate.begun(number)) {
+    while let Some(segment) = candidates.get(&number).and_then(|candidate| candidate.as_segment(number)) {
         candidates.remove(&number);
         chain.push_front(segment);
         number -= 1;
@@ -85,13 +85,13 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
         return Err(match candidates.last_key_value() {
             Some((_, last)) => no_header(&last.name),
             None => LogError::corrupt(
-                &segment_name(noted.end().map_or(1, |end| end.segment)),
+                &segment_name(marker.end().map_or(1, |end| end.segment)),
                 0,
                 "this segment is missing, and so are all others",
             ),
         });
     };
-    let mut state = Replay::new(&first, scope, noted.end().filter(|end| end.salt == first.salt));
+    let mut state = Replay::new(&first, scope, marker.end().filter(|end| end.salt == first.salt));
     let (older, current, possibly_unsynced) = replay(chain, &mut state)?;
     if !state.index.is_complete() {
         return Err(match candidates.get(&number) {
@@ -106,7 +106,7 @@ pub(super) fn find(disk: &dyn Disk, scope: Scope) -> Result<Option<RecoveredLog>
             None => tracing::warn!(%name, "the log doesn't need this unreadable file: it can be removed"),
         }
     }
-    Ok(Some(RecoveredLog { older, current, state, possibly_unsynced, unfinished, purged, noted }))
+    Ok(Some(RecoveredLog { older, current, state, possibly_unsynced, unfinished, purged, marker }))
 }
 
 impl Candidate {
@@ -123,13 +123,14 @@ impl Candidate {
     }
 
     /// Returns `None` if the file has no header with this number.
-    fn begun(&self, number: u64) -> Option<OpenSegment> {
+    fn as_segment(&self, number: u64) -> Option<OpenSegment> {
         let header = self.header.filter(|header| header.number == number)?;
         Some(OpenSegment { header, name: self.name.clone(), file: self.file.clone() })
     }
 }
 
-/// Returns whether these files are at most what an interrupted creation leaves: it is complete with the first frame.
+/// Returns whether these files are only what an interrupted creation leaves behind. A log exists once its first frame
+/// is written.
 fn was_never_created(candidates: &BTreeMap<u64, Candidate>) -> Result<bool, LogError> {
     let (1, Some(first)) = (candidates.len(), candidates.get(&1)) else { return Ok(candidates.is_empty()) };
     let bytes = contents(&first.name, &*first.file)?;
@@ -139,7 +140,7 @@ fn was_never_created(candidates: &BTreeMap<u64, Candidate>) -> Result<bool, LogE
         Some(header)
             if header.number == 1 && format::frame(rest(FIRST_FRAME), FIRST_FRAME, header.mark()).is_none() =>
         {
-            FIRST_FRAME + format::most_stored_bytes(format::FRAME_HEADER)
+            FIRST_FRAME + format::max_stored_bytes(format::FRAME_HEADER)
         }
         Some(_) => return Ok(false),
     };
@@ -147,22 +148,22 @@ fn was_never_created(candidates: &BTreeMap<u64, Candidate>) -> Result<bool, LogE
 }
 
 /// Checks that all segments belong to one log.
-fn check_salts(candidates: &BTreeMap<u64, Candidate>, noted: Noted) -> Result<(), LogError> {
+fn check_salts(candidates: &BTreeMap<u64, Candidate>, marker: StoredMarker) -> Result<(), LogError> {
     let mut salts = candidates.values().filter_map(|candidate| Some((&candidate.name, candidate.header?.salt)));
-    let noted = noted.end().map(|end| end.salt).filter(|noted| salts.clone().any(|(_, salt)| salt == *noted));
-    let own = noted.or_else(|| salts.clone().next().map(|(_, salt)| salt));
+    let marker = marker.end().map(|end| end.salt).filter(|marker| salts.clone().any(|(_, salt)| salt == *marker));
+    let own = marker.or_else(|| salts.clone().next().map(|(_, salt)| salt));
     match salts.find(|(_, salt)| Some(*salt) != own) {
         Some((name, _)) => Err(LogError::corrupt(name, 0, "this segment belongs to another log")),
         None => Ok(()),
     }
 }
 
-/// Takes out the last file if a crash interrupted its start as a segment, and returns its name.
+/// Removes the last candidate if a crash came before its header was written, and returns its name.
 fn take_unfinished(candidates: &mut BTreeMap<u64, Candidate>) -> Result<Option<String>, LogError> {
-    let last = candidates.last_key_value().filter(|(number, last)| last.begun(**number).is_none());
+    let last = candidates.last_key_value().filter(|(number, last)| last.as_segment(**number).is_none());
     let Some((&number, last)) = last else { return Ok(None) };
     // A header is synced before the first frame and before the next segment are written.
-    let before = number.checked_sub(1).and_then(|before| candidates.get(&before)?.begun(before));
+    let before = number.checked_sub(1).and_then(|before| candidates.get(&before)?.as_segment(before));
     let mark = Mark::new(before.ok_or_else(|| no_header(&last.name))?.header.salt, number);
     let bytes = contents(&last.name, &*last.file)?;
     let is_of_later_use = last.header.is_some_and(|header| header.number > number);
@@ -201,7 +202,7 @@ fn replay(mut chain: VecDeque<OpenSegment>, state: &mut Replay) -> Result<Replay
         state.begin(&header, &name)?;
         let bytes = contents_in(buffer, &name, &*file)?;
         let next = chain.front().map(|next| next.header.first_sequence);
-        let end = state.segment(&name, &bytes, &header, next)?;
+        let end = state.replay_segment(&name, &bytes, &header, next)?;
         let segment = Segment { number: header.number, file, bytes: bytes.len() as u64, mark: header.mark() };
         if next.is_none() {
             let from = if end == FIRST_FRAME { 0 } else { state.unsynced.front().map_or(end, |(_, offset)| *offset) };
@@ -231,8 +232,8 @@ pub(super) struct Replay {
     pub synced: u64,
     /// Length that this segment is known to have had on disk.
     synced_bytes: u64,
-    /// The note of this log's end, if there is one.
-    noted: Option<End>,
+    /// The frame that the end marker names, if the marker belongs to this log.
+    marker: Option<End>,
     /// Frames of this segment that may not be on disk: sequence number and offset.
     unsynced: VecDeque<(u64, usize)>,
     /// File and offset of an incomplete append.
@@ -261,7 +262,7 @@ pub(super) struct BeforeReset {
 }
 
 impl Replay {
-    pub(super) fn new(first: &SegmentHeader, scope: Scope, noted: Option<End>) -> Replay {
+    pub(super) fn new(first: &SegmentHeader, scope: Scope, marker: Option<End>) -> Replay {
         Replay {
             salt: first.salt,
             end: FIRST_FRAME,
@@ -272,7 +273,7 @@ impl Replay {
             next: first.first_sequence,
             synced: first.first_sequence.saturating_sub(1),
             synced_bytes: 0,
-            noted,
+            marker,
             unsynced: VecDeque::new(),
             torn: None,
             history: (scope == Scope::Files)
@@ -296,7 +297,7 @@ impl Replay {
     }
 
     /// Reads the frames of a segment, up to the frame before `until`. Returns the end of the last one.
-    fn segment(
+    fn replay_segment(
         &mut self,
         name: &str,
         bytes: &Bytes,
@@ -318,17 +319,17 @@ impl Replay {
                         "this frame is unreadable, although a later segment exists",
                     ));
                 }
-                self.end(name, bytes, at, header)?;
+                self.check_end(name, bytes, at, header)?;
                 break;
             };
-            if self.noted.is_some_and(|noted| noted.sequence == self.next && noted.crc != frame.crc) {
+            if self.marker.is_some_and(|marker| marker.sequence == self.next && marker.crc != frame.crc) {
                 return Err(LogError::corrupt(name, at, "another frame was synced here: this is a diverged copy"));
             }
-            let place = FrameLocation { segment: header.number, offset: at as u64, bytes: frame.bytes };
+            let location = FrameLocation { segment: header.number, offset: at as u64, bytes: frame.bytes };
             format::payload(frame.kind, &frame.payload)
-                .and_then(|content| self.apply(content, place))
+                .and_then(|content| self.apply(content, location))
                 .ok_or_else(|| LogError::corrupt(name, at, "this frame contradicts earlier ones"))?;
-            self.count(&frame, at);
+            self.advance_past(&frame, at);
             at += frame.bytes;
         }
         Ok(at)
@@ -340,7 +341,7 @@ impl Replay {
         order.sequence == self.next && in_epoch && order.synced < order.sequence
     }
 
-    fn count(&mut self, frame: &Frame, at: usize) {
+    fn advance_past(&mut self, frame: &Frame, at: usize) {
         self.epoch = frame.order.epoch;
         self.newest_epoch = self.newest_epoch.max(self.epoch);
         self.synced = self.synced.max(frame.order.synced);
@@ -355,16 +356,16 @@ impl Replay {
     /// Called if the last segment has no valid frame at `at`. Distinguishes the end of the log from damage.
     ///
     /// A checksum can't do that, and truncating at a damaged frame would drop acknowledged entries (Alagappan et al.,
-    /// "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). So the log ends here only if no witness
-    /// objects: the length of the file, the stamps, later frames, and the note.
-    fn end(&mut self, name: &str, bytes: &[u8], at: usize, header: &SegmentHeader) -> Result<(), LogError> {
+    /// "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). So the log ends here only if nothing shows
+    /// that more was written: not the length of the file, the stamps, later frames or the end marker.
+    fn check_end(&mut self, name: &str, bytes: &[u8], at: usize, header: &SegmentHeader) -> Result<(), LogError> {
         let mark = header.mark();
         let rest = bytes.get(at..).unwrap_or_default();
         let corrupt = |detail| Err(LogError::corrupt(name, at, detail));
         if (bytes.len() as u64) < self.synced_bytes {
             return Err(LogError::corrupt(name, bytes.len(), "the file was cut off here"));
         }
-        if Stamp::new(mark, self.next, self.epoch).is_everywhere(rest, at) {
+        if Stamp::new(mark, self.next, self.epoch).is_in_all_sectors(rest, at) {
             return corrupt("this frame is unreadable, although it was written completely");
         }
         let mut torn = format::begins(rest, at, mark);
@@ -379,9 +380,9 @@ impl Replay {
                 torn = true;
             }
         }
-        if let Some(noted) = self.noted.filter(|noted| noted.sequence >= self.next) {
-            return Err(if noted.segment > header.number {
-                LogError::corrupt(&segment_name(noted.segment), 0, "this segment is missing or empty")
+        if let Some(marker) = self.marker.filter(|marker| marker.sequence >= self.next) {
+            return Err(if marker.segment > header.number {
+                LogError::corrupt(&segment_name(marker.segment), 0, "this segment is missing or empty")
             } else {
                 LogError::corrupt(name, at, "the log ends here, although more was synced: it may be an older copy")
             });
@@ -397,15 +398,15 @@ impl Replay {
     }
 
     /// Returns `None` if the payload is inconsistent.
-    fn apply(&mut self, payload: Payload, place: FrameLocation) -> Option<()> {
+    fn apply(&mut self, payload: Payload, location: FrameLocation) -> Option<()> {
         match payload {
             Payload::Opening => {}
             Payload::Entries(hard_state, entries) => {
                 if let Some(first) = entries.first() {
                     self.index.accepts(first.position.index).then_some(())?;
-                    self.index.append(entries.iter().map(|entry| entry.position), place);
+                    self.index.append(entries.iter().map(|entry| entry.position), location);
                     if let Some(history) = &mut self.history {
-                        history.since.append(entries.iter().map(|entry| entry.position), place);
+                        history.since.append(entries.iter().map(|entry| entry.position), location);
                     }
                 }
                 self.hard_state = hard_state.unwrap_or(self.hard_state);

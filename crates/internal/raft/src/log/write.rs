@@ -2,17 +2,17 @@
 
 use std::io;
 
+use super::end_marker::{End, EndMarker};
 use super::files::{exhausted_or_io, segment_name};
 use super::format::{self, FIRST_FRAME, FRAME_HEADER, Kind, Order, PAYLOAD_MAX, Stamp};
 use super::index::FrameLocation;
-use super::note::{End, Note};
 use super::{Durability, Entry, HardState, Log, LogError, LogPosition};
 use crate::failpoints;
 
 /// Space in bytes reserved for purges and resets, so that they can free space on a full disk.
 const RESERVE: u64 = 256;
 /// Maximum factor by which the preallocation of a segment grows.
-const AHEAD_GROWTH: u64 = 16;
+const MAX_PREALLOCATION_GROWTH: u64 = 16;
 /// Maximum size in bytes of a frame buffer that is kept for reuse.
 const MAX_REUSED_FRAME: usize = 1 << 20;
 
@@ -37,14 +37,15 @@ impl Log {
         if hard_state.is_none() && entries.is_empty() {
             return if durability == Durability::Synced { self.sync() } else { Ok(()) };
         }
-        let next = self.check_places(entries)?;
+        let next = self.check_indexes(entries)?;
         let bytes = format::entries_bytes(entries);
         if bytes > PAYLOAD_MAX as u64 {
             return Err(LogError::TooLarge { bytes, most: PAYLOAD_MAX as u64 });
         }
         // Write before changing the index, so that an append which has found the disk full can be repeated.
-        let place = self.write(Kind::Entries, durability, |out| format::put_entries(out, hard_state, next, entries))?;
-        self.index.append(entries.iter().map(|entry| entry.position), place);
+        let location =
+            self.write(Kind::Entries, durability, |out| format::put_entries(out, hard_state, next, entries))?;
+        self.index.append(entries.iter().map(|entry| entry.position), location);
         self.cache.append(entries);
         self.hard_state = hard_state.unwrap_or(self.hard_state);
         Ok(())
@@ -59,14 +60,14 @@ impl Log {
         self.sync_current()
     }
 
-    /// Waits until all appends and the note of the log's end are on disk, so that any later loss is noticed. Call this
+    /// Waits until all appends and the log's end marker are on disk, so that any later loss is noticed. Call this
     /// before a clean stop.
     ///
     /// # Errors
     /// As [`sync`](Log::sync).
-    pub fn settle(&mut self) -> Result<(), LogError> {
+    pub fn sync_all(&mut self) -> Result<(), LogError> {
         self.sync()?;
-        self.note.iter_mut().for_each(Note::sync);
+        self.end_marker.iter_mut().for_each(EndMarker::sync);
         Ok(())
     }
 
@@ -130,35 +131,35 @@ impl Log {
     /// all changes.
     pub fn prepare(&mut self) -> Result<bool, LogError> {
         self.check_usable()?;
-        if let Some(note) = self.note.as_mut().filter(|note| note.needs_sync()) {
-            note.sync();
+        if let Some(end_marker) = self.end_marker.as_mut().filter(|end_marker| end_marker.needs_sync()) {
+            end_marker.sync();
             return Ok(true);
         }
-        let piece = self.piece();
-        let most = self.options.segment_bytes;
-        if self.current.bytes < most && self.current.bytes.saturating_sub(self.end) < piece / 2 {
-            self.lengthen((self.current.bytes + piece).min(most))?;
+        let step = self.preallocation_step();
+        let segment_bytes = self.options.segment_bytes;
+        if self.current.bytes < segment_bytes && self.current.bytes.saturating_sub(self.end) < step / 2 {
+            self.extend((self.current.bytes + step).min(segment_bytes))?;
             self.sync_file()?;
             return Ok(true);
         }
-        if self.end < most / 2 {
+        if self.end < segment_bytes / 2 {
             return Ok(false);
         }
         let number = self.current.number.saturating_add(1);
-        self.files.prepare_spare(number, piece, most).map_err(|error| self.fail_unless_exhausted(error))
+        self.files.prepare_spare(number, step, segment_bytes).map_err(|error| self.fail_unless_exhausted(error))
     }
 
     /// Returns whether [`Log::prepare`] has nothing to do.
     pub fn is_prepared(&self) -> bool {
-        let most = self.options.segment_bytes;
-        let has_room = self.current.bytes.saturating_sub(self.end) >= self.piece() / 2;
-        (self.current.bytes >= most || has_room)
-            && (self.end < most / 2 || self.files.has_spare(most))
-            && !self.note.as_ref().is_some_and(Note::needs_sync)
+        let segment_bytes = self.options.segment_bytes;
+        let has_room = self.current.bytes.saturating_sub(self.end) >= self.preallocation_step() / 2;
+        (self.current.bytes >= segment_bytes || has_room)
+            && (self.end < segment_bytes / 2 || self.files.has_spare(segment_bytes))
+            && !self.end_marker.as_ref().is_some_and(EndMarker::needs_sync)
     }
 
     /// Checks the positions of new entries. Returns the index of the first one, or of the next entry if there are none.
-    fn check_places(&self, entries: &[Entry]) -> Result<u64, LogError> {
+    fn check_indexes(&self, entries: &[Entry]) -> Result<u64, LogError> {
         let after_last = self.index.last().index.saturating_add(1);
         let Some(first) = entries.first().map(|entry| entry.position.index) else { return Ok(after_last) };
         if !self.index.accepts(first) {
@@ -201,9 +202,9 @@ impl Log {
         durability: Durability,
         frame: &mut Vec<u8>,
     ) -> Result<FrameLocation, LogError> {
-        // Make room before sealing: that may begin a new segment, which changes the mark and the places of the stamps.
+        // Make room before sealing: that may begin a new segment, which changes the mark and the offsets of the stamps.
         let reserve = if kind == Kind::Entries { RESERVE } else { 0 };
-        self.make_room(format::most_stored_bytes(frame.len()) as u64 + reserve)?;
+        self.make_room(format::max_stored_bytes(frame.len()) as u64 + reserve)?;
         let sequence = self.next;
         let epoch = self.epoch;
         let mark = self.current.mark;
@@ -215,16 +216,16 @@ impl Log {
             // Some file systems need space even for blocks that were written before. The next frame takes this place.
             return Err(self.write_failed(error));
         }
-        let place = FrameLocation { segment: self.current.number, offset: self.end, bytes: frame.len() };
+        let location = FrameLocation { segment: self.current.number, offset: self.end, bytes: frame.len() };
         self.end += frame.len() as u64;
         self.next += 1;
-        self.unnoted = Some(End { salt: self.salt, segment: place.segment, sequence, crc });
+        self.unmarked = Some(End { salt: self.salt, segment: location.segment, sequence, crc });
         if is_durable {
             self.mark_synced();
         } else if durability == Durability::Synced {
             self.sync_file()?;
         }
-        Ok(place)
+        Ok(location)
     }
 
     /// Writes and syncs a frame in one operation. Returns false if earlier frames must be synced too, or if the file
@@ -252,8 +253,8 @@ impl Log {
         if self.end + bytes <= self.current.bytes {
             return Ok(());
         }
-        let piece = (self.current.bytes + self.piece()).min(self.options.segment_bytes);
-        match self.lengthen(piece.max(self.end + bytes)) {
+        let preallocated = (self.current.bytes + self.preallocation_step()).min(self.options.segment_bytes);
+        match self.extend(preallocated.max(self.end + bytes)) {
             // There may be enough space for this frame.
             Err(LogError::Exhausted(_)) if self.end + bytes <= self.current.bytes => Ok(()),
             result => result,
@@ -261,29 +262,29 @@ impl Log {
     }
 
     /// Number of bytes to preallocate. Grows with the segment.
-    fn piece(&self) -> u64 {
-        let ahead = self.options.write_ahead_bytes;
-        self.end.clamp(ahead, ahead.saturating_mul(AHEAD_GROWTH))
+    fn preallocation_step(&self) -> u64 {
+        let initial = self.options.preallocation_bytes;
+        self.end.clamp(initial, initial.saturating_mul(MAX_PREALLOCATION_GROWTH))
     }
 
-    fn lengthen(&mut self, bytes: u64) -> Result<(), LogError> {
-        self.current.lengthen(bytes).map_err(|e| self.write_failed(e))
+    fn extend(&mut self, bytes: u64) -> Result<(), LogError> {
+        self.current.extend(bytes).map_err(|e| self.write_failed(e))
     }
 
-    /// Starts a new segment. The previous one is synced completely first, since recovery takes any unreadable
-    /// frame before the last segment for damage.
+    /// Starts a new segment. The previous one is synced completely first, since recovery treats any unreadable frame
+    /// before the last segment as damage.
     fn begin_next(&mut self) -> Result<(), LogError> {
         self.sync_current()?;
         let header = self.header(self.current.number + 1);
-        let new = self.files.take(&header, self.options.write_ahead_bytes);
+        let new = self.files.take(&header, self.options.preallocation_bytes);
         let new = new.map_err(|error| {
             self.fail_unless_exhausted(exhausted_or_io("create", &segment_name(header.number), error))
         })?;
         let old = std::mem::replace(&mut self.current, new);
         self.files.older.push_back(old);
         self.end = FIRST_FRAME as u64;
-        // Sync the header before the first frame: recovery takes frames without a header for damage. And sync it before
-        // retiring, since it summarizes the segments that go.
+        // Sync the header before the first frame, because recovery treats frames without a header as damage. Sync it
+        // before retiring old segments too, because it replaces them as the record of the log's state.
         self.sync_file()?;
         self.retire();
         Ok(())
@@ -309,19 +310,20 @@ impl Log {
     /// Records that all frames are on disk.
     fn mark_synced(&mut self) {
         self.synced = self.next - 1;
-        // The note follows the sync. If it could be ahead of the disk, a power failure would look like lost data.
-        if let Some(note) = &mut self.note
-            && let Some(end) = self.unnoted.take()
+        // Write the end marker only after the sync. If it could be ahead of the disk, a power failure would look like
+        // lost data.
+        if let Some(end_marker) = &mut self.end_marker
+            && let Some(end) = self.unmarked.take()
         {
-            note.write(end);
+            end_marker.write(end);
         }
     }
 
-    /// Opens the note of the log's end, and makes it durable. All frames must be synced.
-    pub(super) fn begin_note(&mut self) -> Result<(), LogError> {
-        self.note = Some(Note::open(&*self.files.disk)?);
+    /// Opens the log's end marker, and makes it durable. All frames must be synced.
+    pub(super) fn open_end_marker(&mut self) -> Result<(), LogError> {
+        self.end_marker = Some(EndMarker::open(&*self.files.disk)?);
         self.mark_synced();
-        self.settle()
+        self.sync_all()
     }
 
     /// Returns the segment with the first entry, or the current one if the log is empty.
@@ -343,7 +345,7 @@ impl Log {
     }
 
     fn write_failed(&mut self, error: io::Error) -> LogError {
-        // The next frame has the same place and sequence number. With the same stamps too, a mix of both would look
+        // The next frame has the same offset and sequence number. With the same stamps too, a mix of both would look
         // like one complete frame that is damaged.
         self.failed_writes = self.failed_writes.wrapping_add(1);
         self.fail_unless_exhausted(exhausted_or_io("write", &self.current.name(), error))

@@ -16,8 +16,8 @@ pub struct Options {
     pub applied: LogPosition,
     /// The membership as of `applied`.
     pub membership: Membership,
-    /// The result of [`Replica::forget`](crate::Replica::forget) on the leader, if this member has lost its earlier
-    /// data. Pass it at every later start. The member votes only for logs that reach this entry.
+    /// The result of [`Replica::propose_floor`](crate::Replica::propose_floor) on the leader, if this member has lost
+    /// its earlier data. Pass it at every later start. The member votes only for logs that reach this entry.
     pub floor: LogPosition,
     /// Determines whether acknowledged entries survive a power failure.
     pub durability: Durability,

@@ -14,7 +14,7 @@ pub enum Role {
     Leader,
     /// Follows a leader, or waits for one.
     Follower,
-    /// Runs for election, or asks whether it could win one.
+    /// Runs an election or a pre-vote.
     Candidate,
 }
 

@@ -1,4 +1,4 @@
-//! Handles proposals: appends them, forwards them to the leader, or holds them.
+//! Handles proposals: appends them, forwards them to the leader, or defers them.
 
 use bytes::Bytes;
 use raft::GetEntriesContext;
@@ -12,7 +12,7 @@ use crate::payload::Payload;
 const JOINED_BYTES: usize = 1 << 20;
 
 impl Replica {
-    /// Proposes an entry, directly or through the leader. Success shows only when the entry is committed.
+    /// Proposes an entry, directly or through the leader. `Ok` doesn't mean that it will be committed.
     ///
     /// # Errors
     /// [`Refused`]: the entry will not be committed. Without an error it may still be lost.
@@ -20,15 +20,15 @@ impl Replica {
         self.propose_entry(Entry { data, context, ..Entry::default() })
     }
 
-    /// Like [`Replica::propose`], for a membership change. The leader holds it until the previous change was applied.
+    /// Like [`Replica::propose`], for a membership change. The leader defers it until the previous change was applied.
     ///
     /// # Errors
     /// As [`Replica::propose`].
     pub fn propose_change(&mut self, context: Bytes, change: Change, data: Bytes) -> Result<(), Refused> {
-        let data = change.encode(data).map_err(|_| Refused::TooMuch)?;
+        let data = change.encode(data).map_err(|_| Refused::Overloaded)?;
         let entry = Entry { entry_type: EntryType::EntryConfChange, data, context, ..Entry::default() };
-        if self.is_early(&entry) && !self.is_leaving() {
-            return if self.held.add(entry) { Ok(()) } else { Err(Refused::TooMuch) };
+        if self.follows_pending_change(&entry) && !self.is_leaving() {
+            return if self.deferred.add(entry) { Ok(()) } else { Err(Refused::Overloaded) };
         }
         self.propose_entry(entry)
     }
@@ -48,34 +48,34 @@ impl Replica {
         match self.node.raft.step(message) {
             Ok(()) => Ok(()),
             Err(_) if is_leader && !is_transferring => {
-                self.forget_refused_change();
-                Err(Refused::TooMuch)
+                self.clear_refused_change();
+                Err(Refused::Overloaded)
             }
             Err(_) => Err(Refused::NoLeader),
         }
     }
 
     /// Proposes an entry forwarded by another member as this member's own, because a later leader accepts no proposals
-    /// in the name of others. If that is not possible now, holds the entry, since its proposer wouldn't learn of a
-    /// refusal.
+    /// on behalf of a third member. If that is not possible now, defers the entry, since its proposer wouldn't learn of
+    /// a refusal.
     pub(super) fn propose_for_another(&mut self, from: u64, entry: Entry) {
-        let is_held = if !self.is_leader() && self.node.raft.leader_id == from {
+        let is_deferred = if !self.is_leader() && self.node.raft.leader_id == from {
             // The sender considers this member the leader, and vice versa. Without a delay, the proposal would bounce
             // between them.
-            self.held.add_for_later(entry)
-        } else if self.is_early(&entry) || self.propose_entry(entry.clone()).is_err() {
-            self.held.add(entry)
+            self.deferred.add_for_later(entry)
+        } else if self.follows_pending_change(&entry) || self.propose_entry(entry.clone()).is_err() {
+            self.deferred.add(entry)
         } else {
             return;
         };
-        if !is_held {
+        if !is_deferred {
             tracing::debug!("dropped a proposal of another member: too many are waiting");
         }
     }
 
     /// Clears a refused membership change. The library marks it as pending before refusing it, and would then block all
     /// later ones.
-    fn forget_refused_change(&mut self) {
+    fn clear_refused_change(&mut self) {
         let raft = &mut self.node.raft;
         if raft.pending_conf_index > raft.raft_log.last_index() {
             raft.pending_conf_index = raft.raft_log.applied;
@@ -84,29 +84,30 @@ impl Replica {
 
     /// Returns whether the entry is a membership change that follows an unapplied one. The library would replace it by
     /// an empty entry.
-    fn is_early(&self, entry: &Entry) -> bool {
+    fn follows_pending_change(&self, entry: &Entry) -> bool {
         entry.entry_type == EntryType::EntryConfChange && self.is_leader() && self.node.raft.has_pending_conf()
     }
 
-    /// Proposes held entries, if possible now.
-    pub(super) fn propose_held(&mut self) {
-        if self.held.is_empty() || self.node.raft.leader_id == raft::INVALID_ID || self.is_transferring_leadership() {
+    /// Proposes the deferred entries, if possible now.
+    pub(super) fn propose_deferred(&mut self) {
+        if self.deferred.is_empty() || self.node.raft.leader_id == raft::INVALID_ID || self.is_transferring_leadership()
+        {
             return;
         }
         let mut is_refused = false;
-        for proposal in self.held.take() {
+        for proposal in self.deferred.take() {
             // If an entry is refused, keep the remaining ones too: there may be thousands, and this is repeated soon.
-            if is_refused || !self.held.is_free(&proposal) || self.is_early(&proposal.entry) {
-                self.held.put_back(proposal);
+            if is_refused || !self.deferred.is_due(&proposal) || self.follows_pending_change(&proposal.entry) {
+                self.deferred.put_back(proposal);
             } else if self.propose_entry(proposal.entry.clone()).is_err() {
-                self.held.put_back(proposal);
+                self.deferred.put_back(proposal);
                 is_refused = true;
             }
         }
     }
 
-    /// Returns whether this leader may be about to lose its vote. Then no entry may follow that change: if the last
-    /// remaining voter has not heard of the commit, it must have all entries to be elected.
+    /// Returns whether a pending change removes this leader from the voters. No entry may follow such a change: the
+    /// last remaining voter may never hear of the commit, and can then be elected only if it has all entries.
     fn is_leaving(&mut self) -> bool {
         let raft = &self.node.raft;
         if !self.is_leader() || !raft.has_pending_conf() {
@@ -130,10 +131,10 @@ impl Replica {
         is_leaving
     }
 
-    /// Index of the entry that must be applied before held proposals can continue, if any.
-    pub fn awaited(&self) -> Option<u64> {
+    /// Returns the index of the membership change that must be applied before deferred proposals can continue, if any.
+    pub fn blocking_change(&self) -> Option<u64> {
         let raft = &self.node.raft;
-        let waits = !self.held.is_empty() && self.is_leader() && raft.has_pending_conf();
+        let waits = !self.deferred.is_empty() && self.is_leader() && raft.has_pending_conf();
         waits.then_some(raft.pending_conf_index)
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn digest(seed: u64, bytes: &[u8]) -> u64 {
 pub(crate) fn digest_of(entry: &Committed) -> u64 {
     let hash = digest(1, &entry.context);
     match &entry.payload {
-        Payload::Nothing => hash,
+        Payload::NoOp => hash,
         Payload::Entry(data) => digest(hash ^ 2, data),
         Payload::Change(change, data) => digest(digest(hash ^ 3, format!("{change:?}").as_bytes()), data),
     }
@@ -190,9 +190,9 @@ impl Checker {
     }
 
     /// Reports that a read with minimum index `min_index` sees the store as of `index`.
-    pub(crate) fn answered(&mut self, id: u64, min_index: u64, index: u64) -> Result<(), Violation> {
+    pub(crate) fn served(&mut self, id: u64, min_index: u64, index: u64) -> Result<(), Violation> {
         if index < min_index {
-            return Err(format!("{id} answers a read as of {index}, but {min_index} was visible before it started"));
+            return Err(format!("{id} serves a read as of {index}, but {min_index} was visible before it started"));
         }
         self.min_index = self.min_index.max(index);
         Ok(())

@@ -15,7 +15,7 @@ const TICKS_PER_ENTRY: u64 = 3;
 const PROPOSAL_INTERVAL: u64 = 25;
 
 /// Ends all faults and waits until all members have applied the same entries, including a new proposal, and all reads
-/// were answered.
+/// were served.
 pub(crate) fn converge(world: &mut World) -> Result<(), Violation> {
     heal(world);
     let until = world.now + CONVERGENCE_TICKS + TICKS_PER_ENTRY * max_lag(world);

@@ -57,7 +57,7 @@ pub(crate) fn inject(world: &mut World, id: u64) {
     }
 }
 
-/// Lets the members without a disk ask for their floors. Requests and answers may be lost.
+/// Lets the members without a disk ask for their floors. Requests and responses may be lost.
 pub(crate) fn repair(world: &mut World) {
     let lost: Vec<_> = world.members.values().filter_map(|member| Some((member.id, member.loss?))).collect();
     for (id, Loss { asked }) in lost {
@@ -74,7 +74,7 @@ pub(crate) fn repair(world: &mut World) {
         let asked = world.pick(&leaders).and_then(|leader| {
             let member = world.member(leader);
             member.dirty = true;
-            Some((leader, member.replica.as_mut()?.forget(id).ok()?))
+            Some((leader, member.replica.as_mut()?.propose_floor(id).ok()?))
         });
         world.member(id).loss = Some(Loss { asked });
     }

@@ -119,7 +119,7 @@ impl Member {
         let log_options = log::Options {
             segment_bytes: [4 << 10, 8 << 10, 64 << 10][random.random_range(0..3)],
             cached_bytes: [0, 600, 1 << 20][random.random_range(0..3)],
-            write_ahead_bytes: [512, 4 << 10][random.random_range(0..2)],
+            preallocation_bytes: [512, 4 << 10][random.random_range(0..2)],
             keeps_purged: false,
         };
         Log::create(Arc::new(disk.clone()), store.applied, log_options).unwrap();

@@ -56,8 +56,8 @@ const SITUATIONS: [&str; 53] = [
     "change without effect",
     "transfer",
     "read repeated",
-    "read answered by a leader",
-    "read answered by a follower",
+    "read served by a leader",
+    "read served by a follower",
     "voter added to a sole one",
 ];
 

@@ -14,7 +14,7 @@ struct Read {
     /// Minimum index that the read must see.
     min_index: u64,
     requested_at: u64,
-    /// Index from which on the read is answered.
+    /// Index from which the read may be served.
     index: Option<u64>,
 }
 
@@ -44,24 +44,24 @@ impl Reads {
         }
     }
 
-    /// Answers all reads that a store at `applied` can serve. Returns their number.
-    pub(crate) fn answer(
+    /// Serves all reads that a store at `applied` can. Returns their number.
+    pub(crate) fn serve(
         &mut self,
         member: u64,
         incarnation: u64,
         applied: u64,
         check: &mut Checker,
     ) -> Result<u64, Violation> {
-        let mut answered = 0;
+        let mut served = 0;
         for (round, read) in self.open.clone() {
             let can = read.member == member && read.incarnation == incarnation;
             if let Some(index) = read.index.filter(|index| can && *index <= applied) {
                 self.open.remove(&round);
-                check.answered(member, read.min_index, index)?;
-                answered += 1;
+                check.served(member, read.min_index, index)?;
+                served += 1;
             }
         }
-        Ok(answered)
+        Ok(served)
     }
 
     /// Returns members with overdue reads, and their incarnations.

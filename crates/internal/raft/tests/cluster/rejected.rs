@@ -54,7 +54,7 @@ fn correct_histories_pass() {
     check.leads(2, 1).unwrap();
     check.leads(3, 2).unwrap();
     check.is_complete(3, 2, 1, |_| Some(2)).unwrap();
-    check.answered(1, check.min_index(), 3).unwrap();
+    check.served(1, check.min_index(), 3).unwrap();
     check.check_final_state(1, LogPosition { term: 2, index: 3 }, one.2).unwrap();
     check.check_final_state(2, LogPosition { term: 2, index: 3 }, other.2).unwrap();
 }
@@ -92,8 +92,8 @@ fn reads_of_stale_data_are_detected() {
     let (mut check, mut one, _) = two_equal_members();
     let before = check.min_index();
     one.apply(&mut check, &entry(2, 4, 9, "c")).unwrap();
-    check.answered(2, before, 3).unwrap();
-    assert_violation(check.answered(2, check.min_index(), 3), "answers a read as of 3");
+    check.served(2, before, 3).unwrap();
+    assert_violation(check.served(2, check.min_index(), 3), "serves a read as of 3");
 }
 
 #[test]

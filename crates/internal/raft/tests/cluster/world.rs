@@ -501,11 +501,11 @@ impl World {
         self.advance(id)?;
         let Some(member) = self.members.get(&id) else { return Ok(()) };
         let leads = member.replica.as_ref().is_some_and(|replica| replica.status().role == Role::Leader);
-        let name = if leads { "read answered by a leader" } else { "read answered by a follower" };
+        let name = if leads { "read served by a leader" } else { "read served by a follower" };
         let applied = member.store.applied.index;
         let incarnation = member.incarnation;
-        let answered = self.reads.answer(id, incarnation, applied, &mut self.check)?;
-        self.reached.add_many(name, answered);
+        let served = self.reads.serve(id, incarnation, applied, &mut self.check)?;
+        self.reached.add_many(name, served);
         Ok(())
     }
 
@@ -619,7 +619,7 @@ impl World {
             Err(refused) => {
                 let what = match refused {
                     Refused::NoLeader => "refused: no leader",
-                    Refused::TooMuch => "refused: too many entries",
+                    Refused::Overloaded => "refused: too many entries",
                 };
                 self.reached.count(what);
                 self.check.refused(proposal)?;

@@ -1,4 +1,4 @@
-//! Credentials of a call, which only the source can judge.
+//! Credentials of a call, which only the source can verify.
 
 use http::header::AUTHORIZATION;
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue};

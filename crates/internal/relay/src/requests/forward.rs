@@ -1,4 +1,4 @@
-//! Passes calls to the source and their answers back, as bytes: methods, messages and errors needn't be known here.
+//! Passes calls to the source and their responses back, as bytes: methods, messages and errors needn't be known here.
 //!
 //! All clients share a few connections to the source, so none of them may use up a connection's window or its streams,
 //! keep the source's memory for long, or make an endpoint look unhealthy.
@@ -15,7 +15,7 @@ use http::header::{CONTENT_LENGTH, HOST};
 use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, BodyStream};
-use stentor_client::raw::{Purpose, STREAM_WINDOW_BYTES};
+use stentor_client::raw::{PooledChannel, Purpose, STREAM_WINDOW_BYTES};
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::framing::Prefix;
 use stentor_proto::grpc::methods;
@@ -29,40 +29,40 @@ use super::credentials::Credentials;
 use super::messages::{self, trailers};
 use super::read_ahead::{Discarded, Limits, MAX_WAITING_BYTES, QUEUE_BYTES, ReadAhead};
 use super::shares::Share;
-use crate::source::SourceConnection;
 
 /// Maximum time to wait for a connection to the source. etcd also waits about that long for a leader.
-pub(super) const CONNECTION_TIME: Duration = Duration::from_secs(5);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Size in bytes up to which a single answer is received completely and passed on in one piece.
-const SMALL_ANSWER_BYTES: usize = 16 << 10;
+/// Size in bytes up to which a single response is received completely and passed on in one piece.
+const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
 /// Size in bytes below which received data is copied, since it would keep the connection's whole buffer in memory.
 const COPIED_BYTES: usize = 4 << 10;
 
-/// Maximum time for which a client may read nothing of a large answer, as on a member. The source frees its buffers for a
-/// call only when the relay reads or ends it.
-const STALL_TIME: Duration = Duration::from_secs(30);
+/// Maximum time for which a client may read nothing of a large response, as on a member. The source frees its buffers
+/// for a call only when the relay reads or ends it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum number of snapshots at a time. The source buffers megabytes for each, and makes all calls of a connection wait
-/// while it holds too much.
+/// Maximum number of snapshots at a time. The source buffers megabytes for each, and makes all calls of a connection
+/// wait while it holds too much.
 const MAX_SNAPSHOTS: usize = 4;
 
 /// Message for a call that has stalled or lost its share.
-const REVOKED: &str = "stentor: this client uses too much of the relay's connections to its source: read answers faster, \
-                       or keep fewer calls open";
+const REVOKED: &str = "stentor: this client uses too much of the relay's connections to its source: read responses \
+                       faster, or keep fewer calls open";
 
-/// Message for a snapshot that has stalled or lost its share. Other clients' backups can cause this, so the advice differs.
-const SNAPSHOT_REVOKED: &str = "stentor: the relay has ended this snapshot, because it forwards too many at once or this one \
-                                wasn't read: try again later, or take the snapshot from the source";
+/// Message for a snapshot that has stalled or lost its share. Other clients' backups can cause this, so the advice
+/// differs.
+const SNAPSHOT_REVOKED: &str = "stentor: the relay has ended this snapshot, because it forwards too many at once or \
+                                this one wasn't read: try again later, or take the snapshot from the source";
 
 type Frames = BoxStream<'static, Frame<Bytes>>;
 
 impl Requests {
     /// Forwards a call with the caller's metadata, which includes its credentials and its deadline. The first frame of
-    /// a single answer includes its response header.
+    /// a single response includes its response header.
     pub(super) async fn forward(&self, mut request: Request<Body>, purpose: Purpose) -> Response<Body> {
-        let Ok(connection) = tokio::time::timeout(CONNECTION_TIME, self.relay.connection(purpose)).await else {
+        let Ok(connection) = tokio::time::timeout(CONNECT_TIMEOUT, self.relay.connection(purpose)).await else {
             // Certain not to have been executed, like a write that a member without a leader refuses.
             return Status::from(EtcdError::NoLeader).into_http();
         };
@@ -99,27 +99,28 @@ impl Requests {
         // The share is taken after the source has accepted the call, so an unauthorized caller can't displace a backup.
         let is_snapshot = method.is_some_and(|method| method.name == "Snapshot");
         let snapshot_share = is_snapshot.then(|| self.snapshots.one_of(MAX_SNAPSHOTS, client, revoked.clone()));
-        let held = Held { _shares: [stream_share, snapshot_share], _end_requests: end_requests };
-        let mut frames = frames(body, held);
+        let resources = CallResources { _shares: [stream_share, snapshot_share], _end_requests: end_requests };
+        let mut frames = frames(body, resources);
         let mut unread_bytes = STREAM_WINDOW_BYTES as usize;
         if !is_stream {
             let (start, end) = receive_start(&mut frames).await;
             unread_bytes = unread_bytes.min(Prefix::read(&start).map_or(0, Prefix::framed_length));
-            let is_complete = start.len() <= SMALL_ANSWER_BYTES;
+            let is_complete = start.len() <= SMALL_RESPONSE_BYTES;
             let start = stream::iter((!start.is_empty()).then(|| Frame::data(start)).into_iter().chain(end));
             if is_complete {
                 return Response::from_parts(parts, body_of(start.boxed()));
             }
             frames = start.chain(frames).boxed();
         }
-        // If the source limits the streams of a connection, answers that wait for clients may have half of them.
+        // If the source limits the streams of a connection, responses that wait for clients may have half of them.
         let for_stream = connection.max_streams().map_or(0, |max| MAX_WAITING_BYTES / (max as usize / 2).max(2));
         let size = |frame: &Frame<Bytes>| frame.data_ref().map_or(0, Bytes::len);
         let share = self.waiting_bytes.share(client, revoked);
-        // `renewals.rs` limits the open renewals. etcd answers each in a frame of its own, and h2 would close the shared
-        // connection if too many small frames stayed unread.
+        // `renewals.rs` limits the open renewals. etcd responds to each in a frame of its own, and h2 would close the
+        // shared connection if too many small frames stayed unread.
         let queue_bytes = if matches!(purpose, Purpose::Lease) { usize::MAX } else { QUEUE_BYTES };
-        let limits = Limits { queue_bytes, unread_bytes: unread_bytes.max(for_stream), stall_time: Some(STALL_TIME) };
+        let limits =
+            Limits { queue_bytes, unread_bytes: unread_bytes.max(for_stream), stall_time: Some(STALL_TIMEOUT) };
         let frames = ReadAhead::start(frames, size, limits, share);
         let reason = if is_snapshot { SNAPSHOT_REVOKED } else { REVOKED };
         let frames = frames.map(move |frame| frame.unwrap_or_else(|Discarded| trailers(&Status::unavailable(reason))));
@@ -129,7 +130,7 @@ impl Requests {
     /// Takes one of the connection's streams for a call that may never end, if the source limits them.
     fn stream_share(
         &self,
-        connection: &SourceConnection,
+        connection: &PooledChannel,
         purpose: Purpose,
         client: ClientId,
         revoked: &CancellationToken,
@@ -143,19 +144,19 @@ impl Requests {
     }
 }
 
-/// Resources that a call holds until the source has sent its whole answer.
-struct Held {
+/// Resources that a call holds until the source has sent its whole response.
+struct CallResources {
     _shares: [Option<Share>; 2],
     /// Ends the requests, which would otherwise keep the stream open.
     _end_requests: Option<DropGuard>,
 }
 
-async fn send(connection: &SourceConnection, request: Request<Body>) -> Result<Response<tonic::body::Body>, Status> {
+async fn send(connection: &PooledChannel, request: Request<Body>) -> Result<Response<tonic::body::Body>, Status> {
     let mut request = request.map(tonic::body::Body::new);
     request.extensions_mut().clear();
     *request.version_mut() = http::Version::HTTP_2;
     Credentials::of(request.headers()).add_to(request.headers_mut());
-    // The messages were decompressed, and the header of the answer must be readable.
+    // The messages were decompressed, and the header of the response must be readable.
     for name in [HOST.as_str(), CONTENT_LENGTH.as_str(), "grpc-encoding", "grpc-accept-encoding"] {
         request.headers_mut().remove(name);
     }
@@ -177,11 +178,11 @@ fn interrupted(status: &Status) -> Status {
     }
 }
 
-/// Returns the frames of an answer from the source. If the connection breaks, the call ends with a status instead of a
+/// Returns the frames of a response from the source. If the connection breaks, the call ends with a status instead of a
 /// reset, which clients wouldn't retry.
-fn frames(mut body: tonic::body::Body, held: Held) -> Frames {
+fn frames(mut body: tonic::body::Body, resources: CallResources) -> Frames {
     Box::pin(stream! {
-        let _held = held;
+        let _resources = resources;
         while let Some(frame) = body.frame().await {
             match frame {
                 Ok(frame) => {
@@ -198,10 +199,10 @@ fn frames(mut body: tonic::body::Body, held: Held) -> Frames {
     })
 }
 
-/// Receives data until there is more than [`SMALL_ANSWER_BYTES`], or the answer ends. Returns it, and any trailers.
+/// Receives data until there is more than [`SMALL_RESPONSE_BYTES`], or the response ends. Returns it, and any trailers.
 async fn receive_start(frames: &mut Frames) -> (Bytes, Option<Frame<Bytes>>) {
     let mut start = BytesMut::new();
-    while start.len() <= SMALL_ANSWER_BYTES
+    while start.len() <= SMALL_RESPONSE_BYTES
         && let Some(frame) = frames.next().await
     {
         match frame.into_data() {

@@ -6,14 +6,14 @@ use stentor_node::{LoginClient, Outcome};
 use stentor_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use tonic::{Code, Status};
 
-use super::{Answer, Call, Requests, messages};
+use super::{Call, CallResult, Requests, messages};
 
 /// The only forwarded method that needs no token.
 pub(super) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 impl Requests {
     /// Forwards a login when it is its turn, and remembers the user of the new token.
-    pub(super) async fn log_in(&self, call: &Call) -> Answer {
+    pub(super) async fn log_in(&self, call: &Call) -> CallResult {
         let mut request = call.received.clone();
         let client = LoginClient::of(request.headers(), request.extensions());
         client.add_to(request.headers_mut());
@@ -23,7 +23,7 @@ impl Requests {
         let AuthenticateRequest { name: user, password } = messages::decode(&message).unwrap_or_default();
         // A repeated password is forwarded too, since only the source knows whether it is still wrong.
         let mut attempt = self.logins.start(client, &user, &password, self.permissions.changes()).await?;
-        // A client that doesn't wait for the answer may have learned from the delay that its password is wrong.
+        // A client that doesn't wait for the response may have learned from the delay that its password is wrong.
         attempt.set_outcome(Outcome::Failed);
         let mut response = self.forward(request.map(|_| Body::from(message)), Purpose::Call).await;
         match messages::status(&mut response).await.as_ref().map_or(Code::Ok, Status::code) {

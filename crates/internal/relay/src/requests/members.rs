@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{AlarmRequest, Member, MemberListResponse};
 use tonic::Status;
 
-use super::{Answer, Call, Requests, messages};
+use super::{Call, CallResult, Requests, messages};
 
 impl Requests {
     /// Lists the relay as the only member, as etcd's gRPC proxy does. Patroni and Go clients with `AutoSyncInterval`
@@ -24,7 +24,7 @@ impl Requests {
     }
 
     /// Forwards a call that lists alarms. Raising one would stop the source's writes.
-    pub(super) async fn alarm(&self, call: &Call) -> Answer {
+    pub(super) async fn alarm(&self, call: &Call) -> CallResult {
         let request = messages::decode::<AlarmRequest>(call.received.body());
         match request.is_some_and(|request| request.action == AlarmAction::Get as i32) {
             true => Ok(self.forward(call.request(), Purpose::Call).await),

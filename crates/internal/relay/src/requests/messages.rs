@@ -24,7 +24,8 @@ pub(super) fn decode<M: Message + Default>(framed: &Bytes) -> Option<M> {
     M::decode(framing::unframe(framed.clone())).ok()
 }
 
-/// Returns a framed message without unknown fields, which could make it as large as any request. `None` if it is invalid.
+/// Returns a framed message without unknown fields, which could make it as large as any request. `None` if it is
+/// invalid.
 pub(super) fn plain<M: Message + Default>(framed: &Bytes) -> Option<Bytes> {
     encode(&decode::<M>(framed)?)
 }

@@ -1,4 +1,4 @@
-//! Decides for each call whether it is answered locally or forwarded to the source, according to its row in
+//! Decides for each call whether it is served locally or forwarded to the source, according to its row in
 //! [`stentor_proto::grpc::methods`].
 //!
 //! | module | purpose |
@@ -6,9 +6,9 @@
 //! | `forward` | passes calls to the source and back, as bytes |
 //! | `read_ahead`, `shares` | keep a client that doesn't read from stopping the others |
 //! | `logins` | throttles logins before they are forwarded |
-//! | `write` | holds the answer of a write back until local reads see it |
+//! | `write` | delays the response to a write until local reads see it |
 //! | `permissions` | asks the source what a caller may read, and for its newest revision |
-//! | `read` | answers ranges and read-only transactions from the local store |
+//! | `read` | serves ranges and read-only transactions from the local store |
 //! | `watch` | serves watches locally, with events from the source if the copy lacks them |
 //! | `users` | learns whom a token belongs to, for the audit log |
 //! | `renewals` | forwards lease renewals, a bounded number at a time |
@@ -42,7 +42,7 @@ use stentor_node::LoginThrottle;
 use stentor_proto::EtcdError;
 use stentor_proto::grpc::{Handling, methods};
 use stentor_proto::relaypb::relay_server::RelayServer;
-use stentor_watch::Hub;
+use stentor_watch::engine::Hub;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::service::Routes;
@@ -54,12 +54,12 @@ use self::users::Users;
 use crate::relay::Relay;
 use crate::service::RelayService;
 
-/// Maximum size of a call's path and metadata in bytes. The source may answer larger ones by closing the connection,
+/// Maximum size of a call's path and metadata in bytes. The source may react to larger ones by closing the connection,
 /// which all clients share.
 const MAX_METADATA_BYTES: usize = 16 << 10;
 
 /// A response, or the relay's own refusal.
-type Answer = Result<Response<Body>, Status>;
+type CallResult = Result<Response<Body>, Status>;
 
 /// A call with one request, which can be repeated at the source or at the local services.
 struct Call {
@@ -115,7 +115,7 @@ impl Requests {
         }
     }
 
-    /// Waits until all calls can be answered: the copy has caught up with the source, and it is known whether the source
+    /// Waits until all calls can be served: the copy has caught up with the source, and it is known whether the source
     /// requires authentication. From then on, reads of the copy don't depend on the source. Cancel safe.
     pub fn ready(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -129,17 +129,17 @@ impl Requests {
         &self.relay
     }
 
-    /// Wraps the services of the local member, so that they answer only what [`Handling`] leaves to them.
+    /// Wraps the services of the local member, so that they serve only what [`Handling`] leaves to them.
     /// `hub` has the watchers of these services.
     pub fn wrap(&self, routes: Routes, hub: &Arc<Hub>) -> Routes {
         self.relay.hub.get_or_init(|| Arc::downgrade(hub));
-        let layer = middleware::from_fn_with_state(self.clone(), answer);
+        let layer = middleware::from_fn_with_state(self.clone(), route);
         let routes = routes.add_service(RelayServer::new(RelayService { relay: self.relay.clone(), hub: hub.clone() }));
         Routes::from(routes.into_axum_router().layer(layer))
     }
 
-    /// Answers a call with one request.
-    async fn answer_call(&self, handling: Handling, request: Request<Body>, next: Next) -> Answer {
+    /// Serves a call with one request.
+    async fn serve_unary(&self, handling: Handling, request: Request<Body>, next: Next) -> CallResult {
         let (parts, body) = request.into_parts();
         // The transport limits the size of the message, and refuses a second one.
         let message = body.collect().await.map_err(|error| Status::from_error(error.into()))?.to_bytes();
@@ -172,14 +172,14 @@ impl Requests {
             Handling::ForwardLarge => Ok(forward(Purpose::Bulk).await),
             Handling::ForwardStream => Ok(forward(Purpose::Waiting).await),
             Handling::Local | Handling::Watch | Handling::ForwardRenewals => {
-                unreachable!("`answer` has served {handling:?}")
+                unreachable!("`route` has served {handling:?}")
             }
         }
     }
 
     /// Returns the hash of the source, but only if the copy equals it. A hash of the copy would be comparable with no
     /// other.
-    async fn hash(&self, request: Request<Body>) -> Answer {
+    async fn hash(&self, request: Request<Body>) -> CallResult {
         self.permissions.administration(request.headers()).await?;
         if !self.relay.verification.repeat().await {
             return Err(match self.relay.is_copy_given_up() {
@@ -197,7 +197,7 @@ fn metadata_bytes(uri: &http::Uri, headers: &HeaderMap) -> usize {
     fields.sum::<usize>() + uri.query().map_or(0, str::len)
 }
 
-async fn answer(State(requests): State<Requests>, request: Request<Body>, next: Next) -> Response<Body> {
+async fn route(State(requests): State<Requests>, request: Request<Body>, next: Next) -> Response<Body> {
     // The local services refuse methods that they don't know.
     match methods::find(request.uri().path()).map_or(Handling::Local, |method| method.relay) {
         Handling::Local => next.run(request).await,
@@ -207,6 +207,6 @@ async fn answer(State(requests): State<Requests>, request: Request<Body>, next: 
         }
         Handling::Watch => requests.watch(request, next).await,
         Handling::ForwardRenewals => requests.renewals(request),
-        handling => requests.answer_call(handling, request, next).await.unwrap_or_else(Status::into_http),
+        handling => requests.serve_unary(handling, request, next).await.unwrap_or_else(Status::into_http),
     }
 }

@@ -1,14 +1,14 @@
 //! Asks the source what a caller may read, and for its newest revision.
 //!
-//! A single call answers both: a transaction without compares, with the caller's ranges in the branch that isn't
+//! A single call provides both: a transaction without compares, with the caller's ranges in the branch that isn't
 //! executed. Servers check the permissions for both branches, but read nothing. Since the ranges are linearizable, the
-//! revision in the answer includes every write that was acknowledged before the call.
+//! revision in the response includes every write that was acknowledged before the call.
 //!
 //! While the source requires no authentication, all reads that wait share one call.
 //!
-//! Every read and every new watcher is checked by a call that begins after its arrival. Earlier answers are relied on
-//! in two cases only: for running watches, and for callers without a token while a source without authentication doesn't
-//! answer. In both cases, they hold only for changes that were copied within [`MAX_AGE`] of the last check.
+//! Every read and every new watcher is checked by a call that begins after its arrival. Earlier results are reused in
+//! two cases only: for running watches, and for callers without a token while a source without authentication doesn't
+//! respond. In both cases, they cover only the changes that were copied within [`MAX_AGE`] of the last check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,7 +32,7 @@ use tonic::{Code, Status};
 use tracing::info;
 
 use super::credentials::Credentials;
-use super::forward::CONNECTION_TIME;
+use super::forward::CONNECT_TIMEOUT;
 use crate::relay::Relay;
 
 /// Time between two checks whether authentication was enabled, or permissions were changed.
@@ -42,12 +42,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_AGE: Duration = Duration::from_secs(3);
 
 /// Maximum time for which a caller without a token waits for a source that has required no authentication so far.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time after which a source that has refused its auth status is asked for it again. It may have been upgraded.
 const STATUS_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Maximum number of ranges in a question. More could exceed the source's limit for the operations of a transaction.
+/// Maximum number of ranges in one check. More could exceed the source's limit for the operations of a transaction.
 pub(super) const MAX_RANGES: usize = 64;
 
 /// Maximum number of attempts to ask, each on a connection to a healthy endpoint.
@@ -56,15 +56,15 @@ const ATTEMPTS: usize = 3;
 /// Delay before the source is asked again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Metadata key of a response from a relay that has not verified its copy. Relays below it have copied its keys, so they
-/// can't rely on theirs either.
+/// Metadata key of a response from a relay that has not verified its copy. Relays below it have copied its keys, so
+/// they can't rely on theirs either.
 pub(super) const UNVERIFIED: &str = "stentor-unverified";
 
 /// The newest revision of the source.
 #[derive(Clone, Copy)]
 pub(super) struct Newest {
     pub(super) revision: Revision,
-    /// False if the answer had [`UNVERIFIED`].
+    /// False if the response had [`UNVERIFIED`].
     pub(super) is_verified: bool,
 }
 
@@ -75,24 +75,24 @@ pub(super) type WireRange = (Bytes, Bytes);
 pub(super) struct Permissions {
     relay: Arc<Relay>,
     /// Number of shared calls that have begun.
-    asked: AtomicU64,
+    started_calls: AtomicU64,
     /// Requests another shared call.
     wanted: Notify,
-    /// The last answer to a shared call, with the number of that call.
+    /// The last response to a shared call, with the number of that call.
     latest: watch::Sender<(u64, Result<Newest, Status>)>,
     /// No other lock is taken while this is borrowed.
     known: watch::Sender<Known>,
     /// Number of times that permissions were found to have changed.
     changes: AtomicU64,
-    /// Number of commits for which the last check didn't hold.
-    doubts: AtomicU64,
+    /// Number of commits that arrived too long after the last check to be covered by it.
+    unchecked_commits: AtomicU64,
 }
 
 /// Results of earlier calls to the source.
 struct Known {
-    /// True if the source requires authentication. `None` before its first answer, and if that may have changed.
+    /// True if the source requires authentication. `None` before its first response, and if that may have changed.
     is_required: Option<bool>,
-    /// True if the source has kept a caller waiting, and has not answered since.
+    /// True if the source has kept a caller waiting, and has not responded since.
     is_silent: bool,
     /// Start of the last check that has noticed all changes of permissions before it.
     checked_at: Option<Instant>,
@@ -113,12 +113,12 @@ impl Permissions {
         let copied = (relay.revision(), Instant::now());
         let permissions = Arc::new(Permissions {
             relay: relay.clone(),
-            asked: AtomicU64::new(0),
+            started_calls: AtomicU64::new(0),
             wanted: Notify::new(),
             latest: watch::Sender::new((0, Err(EtcdError::NoLeader.into()))),
             known: watch::Sender::new(Known { is_required: None, is_silent: false, checked_at: None, copied }),
             changes: AtomicU64::new(0),
-            doubts: AtomicU64::new(0),
+            unchecked_commits: AtomicU64::new(0),
         });
         relay.node().store().mvcc().observe(&permissions);
         permissions
@@ -145,7 +145,7 @@ impl Permissions {
             match self.newest_revision().await {
                 // Authentication was enabled since the last call.
                 Err(refusal) if !caller.is_anonymous() && is_user_missing(&refusal) => {}
-                answer => return answer,
+                result => return result,
             }
         }
         self.ask(caller, ranges).await
@@ -157,7 +157,7 @@ impl Permissions {
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
     pub(super) async fn permit(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<(), Status> {
-        self.unless_lost(caller, Box::pin(async { self.confirm(caller, ranges).await.map(drop) })).await
+        self.permit_if_unreachable(caller, Box::pin(async { self.confirm(caller, ranges).await.map(drop) })).await
     }
 
     /// Checks that the caller is an administrator of the source. Cancel safe.
@@ -165,41 +165,41 @@ impl Permissions {
     /// # Errors
     /// Returns the refusal of the source, or `NoLeader` if it can't be reached and its permissions are needed.
     pub(super) async fn administration(&self, headers: &HeaderMap) -> Result<(), Status> {
-        let asking = async {
+        let check = async {
             match self.newest_revision().await {
                 Err(refusal) if is_user_missing(&refusal) => self.ask_administration(headers).await,
-                answer => answer.map(drop),
+                result => result.map(drop),
             }
         };
-        self.unless_lost(&Credentials::of(headers), Box::pin(asking)).await
+        self.permit_if_unreachable(&Credentials::of(headers), Box::pin(check)).await
     }
 
-    /// Returns the result of `asking`. If the source doesn't answer, permits a caller without a token, provided that
+    /// Returns the result of `check`. If the source doesn't respond, permits a caller without a token, provided that
     /// everything in the copy was open to all.
-    async fn unless_lost(
+    async fn permit_if_unreachable(
         &self,
         caller: &Credentials,
-        mut asking: BoxFuture<'_, Result<(), Status>>,
+        mut check: BoxFuture<'_, Result<(), Status>>,
     ) -> Result<(), Status> {
         let was_open = || caller.is_anonymous() && self.is_open() && self.known.borrow().is_current();
         if !was_open() {
-            return asking.await;
+            return check.await;
         }
         if self.known.borrow().is_silent {
             return Ok(());
         }
-        match timeout(PATIENCE, &mut asking).await {
+        match timeout(ANONYMOUS_TIMEOUT, &mut check).await {
             Ok(Err(failure)) if failure.code() == Code::Unavailable && was_open() => Ok(()),
-            Ok(answer) => answer,
+            Ok(result) => result,
             Err(_) if was_open() => {
                 self.known.send_modify(|known| known.is_silent = true);
                 Ok(())
             }
-            Err(_) => asking.await,
+            Err(_) => check.await,
         }
     }
 
-    /// Returns whether the source is known to require no authentication, as of its last answer.
+    /// Returns whether the source is known to require no authentication, as of its last response.
     pub(super) fn is_open(&self) -> bool {
         self.known.borrow().is_required == Some(false)
     }
@@ -215,7 +215,7 @@ impl Permissions {
         self.call(call).await
     }
 
-    /// Applies a change of users or roles that has gone through this relay. Call this before it is answered.
+    /// Applies a change of users or roles that has gone through this relay. Call this before responding to it.
     pub(super) async fn accounts_changed(&self) {
         let Err(failure) = self.newest_revision().await else { return };
         if !is_user_missing(&failure) {
@@ -233,7 +233,7 @@ impl Permissions {
     /// Returns a number that grows with [`Permissions::changes`], and whenever streams must wait for
     /// [`Permissions::checked`].
     pub(super) fn version(&self) -> u64 {
-        self.changes() + self.doubts.load(Ordering::SeqCst)
+        self.changes() + self.unchecked_commits.load(Ordering::SeqCst)
     }
 
     /// Waits until the last check holds for everything in the copy. Cancel safe.
@@ -260,7 +260,7 @@ impl Permissions {
             }
             let asked_at = Instant::now();
             if refused_at.is_none_or(|at| at.elapsed() >= STATUS_RETRY_DELAY) {
-                let Ok(status) = timeout(CONNECTION_TIME, self.relay.source().client().auth_status()).await else {
+                let Ok(status) = timeout(CONNECT_TIMEOUT, self.relay.source().client().auth_status()).await else {
                     continue;
                 };
                 match status {
@@ -285,8 +285,8 @@ impl Permissions {
         }
     }
 
-    /// Returns the ranges that the caller may not read, with the reasons, or `None` if it needs a new token. Waits while
-    /// the source can't be reached. Cancel safe.
+    /// Returns the ranges that the caller may not read, with the reasons, or `None` if it needs a new token. Waits
+    /// while the source can't be reached. Cancel safe.
     pub(super) async fn refused(
         &self,
         caller: &Credentials,
@@ -295,19 +295,19 @@ impl Permissions {
         let mut ranges: Vec<WireRange> = ranges.iter().map(KeyInterval::to_wire).collect();
         ranges.sort_unstable();
         ranges.dedup();
-        let mut questions: Vec<_> = ranges.chunks(MAX_RANGES).collect();
+        let mut batches: Vec<_> = ranges.chunks(MAX_RANGES).collect();
         let mut refused = Vec::new();
-        while let Some(asked) = questions.pop() {
-            let Err(refusal) = self.confirm(caller, asked).await else { continue };
+        while let Some(batch) = batches.pop() {
+            let Err(refusal) = self.confirm(caller, batch).await else { continue };
             match EtcdError::from_text(refusal.message()) {
                 _ if refusal.code() == Code::Unavailable => {
-                    questions.push(asked);
+                    batches.push(batch);
                     sleep(RETRY_DELAY).await;
                 }
                 // The refusal doesn't name the range.
-                Some(EtcdError::PermissionDenied) if asked.len() > 1 => questions.extend(asked.chunks(asked.len() / 2)),
+                Some(EtcdError::PermissionDenied) if batch.len() > 1 => batches.extend(batch.chunks(batch.len() / 2)),
                 Some(reason @ (EtcdError::PermissionDenied | EtcdError::UserEmpty)) => {
-                    refused.extend(asked.iter().cloned().map(|(key, end)| (KeyInterval::from_wire(key, end), reason)));
+                    refused.extend(batch.iter().cloned().map(|(key, end)| (KeyInterval::from_wire(key, end), reason)));
                 }
                 _ => return None,
             }
@@ -318,7 +318,7 @@ impl Permissions {
     /// Returns the newest revision of a source without authentication, from a call that begins after this one. Cancel
     /// safe.
     async fn newest_revision(&self) -> Result<Newest, Status> {
-        let begun = self.asked.load(Ordering::SeqCst);
+        let begun = self.started_calls.load(Ordering::SeqCst);
         let mut latest = self.latest.subscribe();
         self.wanted.notify_one();
         // The sender lives as long as `self`.
@@ -326,12 +326,12 @@ impl Permissions {
         latest.borrow().1.clone()
     }
 
-    /// Makes the calls without credentials, one at a time. Each answers all callers that arrived before it. Callers
+    /// Makes the calls without credentials, one at a time. Each serves all callers that arrived before it. Callers
     /// don't make them by themselves, since a stream isn't polled while its client doesn't read. Never returns.
     async fn make_shared_calls(&self) {
         loop {
             self.wanted.notified().await;
-            let number = self.asked.fetch_add(1, Ordering::SeqCst) + 1;
+            let number = self.started_calls.fetch_add(1, Ordering::SeqCst) + 1;
             let asked_at = Instant::now();
             let any_key = (self.relay.source().first_key(), Bytes::new());
             let newest = self.ask(&Credentials::default(), &[any_key]).await;
@@ -351,7 +351,7 @@ impl Permissions {
         }
     }
 
-    /// Asks whether the caller may read these ranges, and for the newest revision. The question is linearizable, since
+    /// Asks whether the caller may read these ranges, and for the newest revision. The request is linearizable, since
     /// a member that is behind may have older permissions than the copy has keys.
     async fn ask(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<Newest, Status> {
         let range = |(key, range_end): &WireRange| RequestOp {
@@ -361,9 +361,9 @@ impl Permissions {
                 ..RangeRequest::default()
             })),
         };
-        let question = TxnRequest { failure: ranges.iter().map(range).collect(), ..TxnRequest::default() };
+        let txn = TxnRequest { failure: ranges.iter().map(range).collect(), ..TxnRequest::default() };
         let call = |channel| {
-            let request = caller.request(question.clone());
+            let request = caller.request(txn.clone());
             async {
                 let response = KvClient::new(channel).txn(request).await?;
                 let header = response.get_ref().header;
@@ -374,7 +374,7 @@ impl Permissions {
         self.call(call).await
     }
 
-    /// Calls the source until it answers. `call` must not change anything.
+    /// Calls the source until it responds. `call` must not change anything.
     ///
     /// The call has no time limit, since a slow source isn't a lost one. The connection's pings tell them apart.
     async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
@@ -382,14 +382,14 @@ impl Permissions {
         F: Future<Output = Result<T, Status>>,
     {
         for _ in 0..ATTEMPTS {
-            let Ok(connection) = timeout(CONNECTION_TIME, self.relay.connection(Purpose::Call)).await else { break };
+            let Ok(connection) = timeout(CONNECT_TIMEOUT, self.relay.connection(Purpose::Call)).await else { break };
             match call(connection.channel.clone()).await {
-                Ok(answer) => {
+                Ok(response) => {
                     connection.succeeded();
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Err(status) => {
-                    // Refusals are for the caller. After other failures, another member may answer.
+                    // Refusals are for the caller. After other failures, another member may succeed.
                     let is_refusal = matches!(
                         connection.failed(&status),
                         Fault::Etcd(_) | Fault::Server { .. } | Fault::TooLarge(_)
@@ -412,7 +412,7 @@ impl Observer for Permissions {
         self.known.send_if_modified(|known| {
             if commit.revision > known.copied.0 {
                 known.copied = (commit.revision, Instant::now());
-                self.doubts.fetch_add(u64::from(!known.is_current()), Ordering::SeqCst);
+                self.unchecked_commits.fetch_add(u64::from(!known.is_current()), Ordering::SeqCst);
             }
             false
         });
@@ -421,7 +421,7 @@ impl Observer for Permissions {
 
 fn revision(header: Option<ResponseHeader>) -> Result<Revision, Status> {
     let revision = header.and_then(|header| Revision::new(header.revision));
-    revision.ok_or_else(|| Status::internal("stentor: the source has answered without a revision"))
+    revision.ok_or_else(|| Status::internal("stentor: the source has responded without a revision"))
 }
 
 /// Returns whether a call without credentials was refused because the source requires authentication.

@@ -1,14 +1,14 @@
-//! Answers ranges and read-only transactions from the local store.
+//! Serves ranges and read-only transactions from the local store.
 //!
 //! A linearizable read waits until the local store has reached a revision that the source confirmed after the read
-//! arrived. What the local store can't answer in time, or not at all, is forwarded. So is every linearizable read
+//! arrived. What the local store can't serve in time, or not at all, is forwarded. So is every linearizable read
 //! while the copy is not verified.
 
 use std::time::Duration;
 
 use http::HeaderValue;
 use stentor_client::raw::Purpose;
-use stentor_mvcc::txn;
+use stentor_mvcc::internal::txn;
 use stentor_node::Consistency;
 use stentor_proto::etcdserverpb::request_op;
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
@@ -18,10 +18,10 @@ use tonic::Status;
 
 use super::credentials::Credentials;
 use super::permissions::{MAX_RANGES, UNVERIFIED, WireRange};
-use super::{Answer, Call, Requests, messages};
+use super::{Call, CallResult, Requests, messages};
 
 /// Maximum time for the local store to reach the revision of a linearizable read, which is then forwarded.
-const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ranges and consistency of a read, which determine the checks before it.
 struct Read {
@@ -32,8 +32,8 @@ struct Read {
 }
 
 impl Requests {
-    /// Answers a call of `Range` or `RangeStream`.
-    pub(super) async fn range(&self, call: &Call) -> Answer {
+    /// Serves a call of `Range` or `RangeStream`.
+    pub(super) async fn range(&self, call: &Call) -> CallResult {
         let range = messages::decode::<RangeRequest>(call.received.body());
         let read = range.filter(|range| !range.key.is_empty()).map(|range| Read {
             revisions: named_revision(&range).into_iter().collect(),
@@ -43,8 +43,8 @@ impl Requests {
         self.read(call, read).await
     }
 
-    /// Answers a transaction that only reads, and forwards any other.
-    pub(super) async fn transaction(&self, call: &Call) -> Answer {
+    /// Serves a transaction that only reads, and forwards any other.
+    pub(super) async fn transaction(&self, call: &Call) -> CallResult {
         // A decoded transaction can be a hundred times larger than its message, so it isn't kept while the call waits.
         let read = messages::decode::<TxnRequest>(call.received.body()).map(|request| {
             txn::is_read_only(&request).then(|| Read {
@@ -59,8 +59,8 @@ impl Requests {
         }
     }
 
-    /// Answers a read. `None` means that it is invalid, which the local service reports.
-    async fn read(&self, call: &Call, read: Option<Read>) -> Answer {
+    /// Serves a read. `None` means that it is invalid, which the local service reports.
+    async fn read(&self, call: &Call, read: Option<Read>) -> CallResult {
         let Some(read) = read else { return Ok(call.locally().await) };
         let is_linearizable = read.consistency == Consistency::Linearizable;
         let is_usable = self.relay.status().borrow().is_ready && !self.relay.is_copy_given_up();
@@ -83,7 +83,7 @@ impl Requests {
         Ok(response)
     }
 
-    /// Returns whether the copy has the keys and the history for a read, and one question covers its permissions.
+    /// Returns whether the copy has the keys and the history for a read, and one check covers its permissions.
     fn is_in_copy(&self, read: &Read) -> bool {
         let is_copied =
             |(key, end): &WireRange| self.relay.source().is_copied(&KeyInterval::from_wire(key.clone(), end.clone()));
@@ -92,8 +92,8 @@ impl Requests {
             && read.revisions.iter().all(|revision| *revision >= self.relay.floor())
     }
 
-    /// Checks the permissions for a read, and waits until the local store can answer it. Returns false if the source has
-    /// to answer instead.
+    /// Checks the permissions for a read, and waits until the local store can serve it. Returns false if the source has
+    /// to serve it instead.
     async fn prepare(&self, caller: &Credentials, read: &Read) -> Result<bool, Status> {
         if read.consistency == Consistency::Serializable {
             self.permissions.permit(caller, &read.ranges).await?;
@@ -103,7 +103,7 @@ impl Requests {
         let is_kept = async {
             let Some(oldest) = read.revisions.iter().min() else { return Ok(true) };
             Ok(matches!(
-                timeout(CATCH_UP_TIME, Box::pin(self.relay.source().has_revision(*oldest))).await,
+                timeout(CATCH_UP_TIMEOUT, Box::pin(self.relay.source().has_revision(*oldest))).await,
                 Ok(Ok(true))
             ))
         };
@@ -114,12 +114,12 @@ impl Requests {
     /// Checks the permissions for some ranges, and waits until the local store has every write that was acknowledged
     /// before. Returns false if that takes too long, or if the source may have another history than the copy.
     pub(super) async fn catch_up(&self, caller: &Credentials, ranges: &[WireRange]) -> Result<bool, Status> {
-        // Read this before asking, since the copy may overtake the answer.
+        // Read this before asking, since the copy may overtake the response.
         let copied = self.relay.revision();
         let newest = self.permissions.confirm(caller, ranges).await?;
         // A lower revision means that the source was restored, which the copy has not noticed yet.
         let is_continued = newest.is_verified && newest.revision >= copied;
-        Ok(is_continued && timeout(CATCH_UP_TIME, self.relay.reached(newest.revision)).await.is_ok())
+        Ok(is_continued && timeout(CATCH_UP_TIMEOUT, self.relay.reached(newest.revision)).await.is_ok())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Forwards streams of lease renewals, and bounds how many of them are unanswered.
+//! Forwards streams of lease renewals, and bounds how many of them await a response.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ struct Incoming {
 }
 
 impl Incoming {
-    /// Returns the next requests for the source. A failure ends them, and is reported when the source has answered.
+    /// Returns the next requests for the source. A failure ends them, and is reported when the source has responded.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Received>> {
         let mut forwarded = BytesMut::new();
         while self.failure.is_none() {
@@ -85,9 +85,9 @@ impl Incoming {
         Poll::Ready((!forwarded.is_empty()).then(|| Ok(Frame::data(forwarded.freeze()))))
     }
 
-    /// Records that the oldest open request was answered.
-    fn answered(&mut self) {
-        // A faulty source may answer more often than it was asked.
+    /// Records that the oldest open request has its response.
+    fn complete_one(&mut self) {
+        // A faulty source may send more responses than it got requests.
         self.open = self.open.saturating_sub(1);
         self.update_charge();
         self.forwarder.take().into_iter().for_each(Waker::wake);
@@ -121,7 +121,7 @@ impl Requests {
                 let mut whole = BytesMut::new();
                 while let Some(length) = framing::first_length(&partial) {
                     whole.unsplit(partial.split_to(length));
-                    incoming.lock().answered();
+                    incoming.lock().complete_one();
                 }
                 if !whole.is_empty() {
                     yield Ok(Frame::data(whole.freeze()));

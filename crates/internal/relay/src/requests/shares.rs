@@ -51,7 +51,8 @@ impl Shares {
 }
 
 impl Share {
-    /// Changes the amount, and revokes shares until all of them together are within `limit`. This one may be among them.
+    /// Changes the amount, and revokes shares until all of them together are within `limit`. This one may be among
+    /// them.
     pub(super) fn resize(&mut self, amount: usize, limit: usize) {
         if amount == self.key.amount {
             return;

@@ -1,6 +1,7 @@
 //! Finds the user of a token, for the audit log. No permission depends on it.
 //!
-//! The relay sees the logins that it forwards. About other tokens it asks the source, which answers if it is Stentor.
+//! The relay sees the logins that it forwards. About other tokens it asks the source, which names the user if it is
+//! Stentor.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::credentials::Credentials;
-use super::forward::CONNECTION_TIME;
+use super::forward::CONNECT_TIMEOUT;
 use super::{MAX_METADATA_BYTES, Requests};
 
 /// Maximum number of tokens that are remembered, and their maximum length in bytes.
@@ -62,12 +63,12 @@ impl Requests {
             if !self.users.can_ask.load(Ordering::Relaxed) || self.relay.is_source_silent() {
                 return None;
             }
-            let asking = Box::pin(async {
+            let check = Box::pin(async {
                 let connection = self.relay.connection(Purpose::Call).await;
                 AuthClient::new(connection.channel.clone()).auth_status(credentials.request(AuthStatusRequest {})).await
             });
-            let name = match timeout(CONNECTION_TIME, asking).await.ok()? {
-                Ok(answer) => answer.metadata().get_bin(USER_METADATA).and_then(|name| name.to_bytes().ok()),
+            let name = match timeout(CONNECT_TIMEOUT, check).await.ok()? {
+                Ok(response) => response.metadata().get_bin(USER_METADATA).and_then(|name| name.to_bytes().ok()),
                 Err(refusal) if refusal.message() == EtcdError::InvalidAuthToken.text() => return nobody(),
                 // etcd 3.4 lacks the method, and some later versions allow it only to administrators.
                 Err(refusal) if matches!(refusal.code(), Code::Unimplemented | Code::PermissionDenied) => None,

@@ -1,4 +1,4 @@
-//! Forwards writes, and holds their answers back until the local store has them: the caller's next read then sees its
+//! Forwards writes, and delays their responses until the local store has them: the caller's next read then sees its
 //! own write, even if it is serializable.
 
 use std::time::Duration;
@@ -10,24 +10,24 @@ use stentor_proto::etcdserverpb::CompactionRequest;
 use stentor_proto::{EtcdError, Revision};
 
 use super::messages::{self, header_revision};
-use super::{Answer, Call, Requests};
+use super::{Call, CallResult, Requests};
 
-/// Maximum time for which an answer is held back. The call then fails with an unknown outcome, as on a member that can't
+/// Maximum time for which a response is delayed. The call then fails with an unknown outcome, as on a member that can't
 /// apply a committed write in time.
-const HOLD_TIME: Duration = Duration::from_secs(7);
+const MAX_DELAY: Duration = Duration::from_secs(7);
 
 impl Requests {
     /// Forwards a write.
-    pub(super) async fn write(&self, call: &Call, purpose: Purpose) -> Answer {
+    pub(super) async fn write(&self, call: &Call, purpose: Purpose) -> CallResult {
         let mut response = self.forward(call.request(), purpose).await;
-        self.hold_back(&mut response).await?;
+        self.wait_for_revision(&mut response).await?;
         Ok(response)
     }
 
     /// Forwards a compaction. If it succeeds, reads of the removed history fail here as they do at the source.
-    pub(super) async fn compact(&self, call: &Call) -> Answer {
+    pub(super) async fn compact(&self, call: &Call) -> CallResult {
         let mut response = self.forward(call.request(), Purpose::Call).await;
-        if self.hold_back(&mut response).await?
+        if self.wait_for_revision(&mut response).await?
             && let Some(CompactionRequest { revision, .. }) = messages::decode(call.received.body())
             && let Some(revision) = Revision::new(revision)
         {
@@ -36,12 +36,13 @@ impl Requests {
         Ok(response)
     }
 
-    /// Waits until the local store has the revision of a response. Returns whether the write is known to have succeeded.
-    async fn hold_back(&self, response: &mut Response<Body>) -> Result<bool, EtcdError> {
+    /// Waits until the local store has the revision of a response. Returns whether the write is known to have
+    /// succeeded.
+    async fn wait_for_revision(&self, response: &mut Response<Body>) -> Result<bool, EtcdError> {
         let Some(revision) = messages::peek(response, |frame| header_revision(frame.data_ref()?)).await else {
             return Ok(false);
         };
-        tokio::time::timeout(HOLD_TIME, self.relay.reached(revision)).await.map_err(|_| EtcdError::Timeout)?;
+        tokio::time::timeout(MAX_DELAY, self.relay.reached(revision)).await.map_err(|_| EtcdError::Timeout)?;
         Ok(true)
     }
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use stentor_mvcc::{Attachments, LeaseId, work};
+use stentor_mvcc::internal::work;
+use stentor_mvcc::{Attachments, LeaseId};
 use stentor_proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use stentor_proto::storagepb::log_entry::Op;
@@ -72,7 +73,7 @@ impl<'a> Request<'a> {
 pub(super) struct Check<'a> {
     permissions: &'a Permissions,
     attachments: &'a Attachments,
-    /// Checked leases that needed several permissions. Remembered because a transaction can use a lease many times.
+    /// Leases whose keys span several permissions and have been checked. A transaction can use a lease many times.
     scattered: BTreeSet<LeaseId>,
 }
 
@@ -142,7 +143,8 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Checks the keys of a lease. There may be very many, so it skips all that the permission for one of them covers.
+    /// Checks the keys of a lease. There may be very many, so after each key it skips the others that the same
+    /// permission covers.
     fn lease(&mut self, access: Access, lease: i64) -> Result<(), EtcdError> {
         let Some(lease) = LeaseId::new(lease).filter(|lease| !self.scattered.contains(lease)) else { return Ok(()) };
         let mut next = self.attachments.keys_of(lease).next();

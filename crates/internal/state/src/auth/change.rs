@@ -15,7 +15,7 @@ use stentor_proto::storagepb::{AuthChange, Login};
 
 use super::{PasswordHash, ROOT, Role, STATE_KEY, User, range_of, role_key, role_record, user_key, user_record};
 use crate::tables::Group;
-use crate::{Answer, Auth};
+use crate::{ApplyResponse, Auth};
 
 /// The records to write after a change.
 enum Changed {
@@ -38,12 +38,12 @@ impl Changed {
 }
 
 /// Applies a change.
-pub(crate) fn change(group: &mut Group<'_>, request: &AuthChange) -> Result<Answer, Error> {
+pub(crate) fn change(group: &mut Group<'_>, request: &AuthChange) -> Result<ApplyResponse, Error> {
     // A change of a newer version was refused when the entry was decoded.
-    let Some(change) = &request.change else { return Ok(Answer::Nothing) };
+    let Some(change) = &request.change else { return Ok(ApplyResponse::NoOp) };
     let auth = Arc::make_mut(&mut group.extension.auth);
     let (users, roles) = match auth.change(change)? {
-        Changed::Nothing => return Ok(Answer::Auth(group.revision())),
+        Changed::Nothing => return Ok(ApplyResponse::Auth(group.revision())),
         Changed::State => (Vec::new(), Vec::new()),
         Changed::Records { users, roles } => (users, roles),
     };
@@ -61,7 +61,7 @@ pub(crate) fn change(group: &mut Group<'_>, request: &AuthChange) -> Result<Answ
         }
     }
     group.put_record(STATE_KEY, auth.state_record());
-    Ok(Answer::Auth(group.revision()))
+    Ok(ApplyResponse::Auth(group.revision()))
 }
 
 impl Auth {

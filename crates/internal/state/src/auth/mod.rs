@@ -1,8 +1,8 @@
 //! Users, roles and permissions.
 //!
-//! They are part of the replicated state, so a request is always judged by the permissions at its place in the log: a
-//! write when it is applied, and a read by the state that it reads from. Tokens are not part of the state. They only
-//! identify a user, and no change of permissions makes them invalid.
+//! They are part of the replicated state, so a request is always checked against the permissions at its position in the
+//! log: a write when it is applied, and a read by the state that it reads from. Tokens are not part of the state. They
+//! only identify a user, and no change of permissions makes them invalid.
 //!
 //! - [`Auth`] has the users and roles. `change.rs` changes them.
 //! - `permissions.rs` combines the roles of a user into sets of keys.
@@ -244,7 +244,7 @@ impl Auth {
             password_hash: has_password.then_some(PasswordHash(user.password)),
             roles: user.roles,
             credentials_revision: record.credentials_revision,
-            // No stream has judged the permissions of this process yet.
+            // Any value will do, since no stream of this process has seen an earlier one.
             access_revision: self.revision,
             permissions: OnceLock::new(),
         };

@@ -4,7 +4,8 @@ use std::io::{self, Read, Seek, Write};
 
 use bytes::Bytes;
 use prost::Message;
-use stentor_mvcc::snapshot::{Content, RestoreError, SnapshotContents};
+use stentor_mvcc::internal::{Content, SnapshotContents};
+use stentor_mvcc::snapshot::RestoreError;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
@@ -29,8 +30,8 @@ pub enum ExportError {
     Write(#[from] io::Error),
 }
 
-/// Writes a snapshot of Stentor as the database file of etcd 3.4 or later, without a hash at its end. `database` must be
-/// empty. Returns the header of the snapshot.
+/// Writes a snapshot of Stentor as the database file of etcd 3.4 or later, without a hash at its end. `database` must
+/// be empty. Returns the header of the snapshot.
 ///
 /// # Errors
 /// The snapshot is invalid, or writing failed.

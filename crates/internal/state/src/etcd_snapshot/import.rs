@@ -6,7 +6,7 @@ use std::io::{self, Read, Seek, Write};
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::encoded_len_varint;
-use stentor_mvcc::snapshot::SnapshotWriter;
+use stentor_mvcc::internal::SnapshotWriter;
 use stentor_mvcc::{ChangeId, Record};
 use stentor_proto::Revision;
 use stentor_proto::authpb::{Role, User};

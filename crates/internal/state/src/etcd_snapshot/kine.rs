@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use stentor_mvcc::Record;
-use stentor_mvcc::snapshot::SnapshotWriter;
+use stentor_mvcc::internal::SnapshotWriter;
 use stentor_proto::Revision;
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::snapshot::FORMAT;

@@ -8,8 +8,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use stentor_harness::settings::quick_or_ci;
+use stentor_mvcc::Hashed;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::snapshot::{Content, SnapshotContents};
+use stentor_mvcc::internal::{Content, SnapshotContents};
 use stentor_proto::Revision;
 use stentor_proto::authpb::{Permission, UserAddOptions};
 use stentor_proto::etcdserverpb::{
@@ -28,7 +29,7 @@ use crate::etcd_snapshot::schema::{
 };
 use crate::etcd_snapshot::{EtcdSnapshot, ImportError, KineKeys, Warning, export};
 use crate::snapshot::{RestoreOptions, TableRows, restore};
-use crate::{Answer, Store};
+use crate::{ApplyResponse, Store};
 
 fn new_store() -> Store {
     Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap()
@@ -115,9 +116,9 @@ fn change(store: &Store, rng: &mut StdRng, reached: &mut Reached) {
     let has_lease = store.view().leases().iter().any(|(lease, _)| lease.get() == id);
     reached.checkpoints += u32::from(has_lease && matches!(op, Op::LeaseCheckpoint(_)));
     match store.execute(op) {
-        Ok(Answer::DeleteRange(_)) => reached.deletes += 1,
-        Ok(Answer::Compact(_)) => reached.compactions += 1,
-        Ok(Answer::LeaseRevoke { .. }) => reached.revoked += 1,
+        Ok(ApplyResponse::DeleteRange(_)) => reached.deletes += 1,
+        Ok(ApplyResponse::Compact(_)) => reached.compactions += 1,
+        Ok(ApplyResponse::LeaseRevoke { .. }) => reached.revoked += 1,
         // Leases that exist or not, and compacted revisions.
         Ok(_) | Err(_) => {}
     }
@@ -173,17 +174,25 @@ fn stores_are_equal_after_moving_to_etcd_and_back() {
         let moved = load(&converted, &RestoreOptions::default());
         let (old, new) = (store.view(), moved.view());
         assert_eq!((old.revision(), old.compacted(), old.keys()), (new.revision(), new.compacted(), new.keys()));
-        assert_eq!(old.hash_history(0).unwrap(), new.hash_history(0).unwrap(), "seed {seed}");
+        assert_eq!(old.hash(Hashed::History(None)).unwrap(), new.hash(Hashed::History(None)).unwrap(), "seed {seed}");
         let mut at = old.compacted().unwrap_or(Revision::FIRST);
         while at <= old.revision() {
-            assert_eq!(old.hash_kv(at.get()).unwrap(), new.hash_kv(at.get()).unwrap(), "seed {seed}, revision {at}");
+            assert_eq!(
+                old.hash(Hashed::Pairs(Some(at))).unwrap(),
+                new.hash(Hashed::Pairs(Some(at))).unwrap(),
+                "seed {seed}, revision {at}"
+            );
             at = at.next();
         }
         // Reclaiming the space of obsolete changes leaves the same history.
         drop((old, new));
         moved.mvcc().finish_compactions().unwrap();
         store.mvcc().finish_compactions().unwrap();
-        assert_eq!(store.view().hash_history(0).unwrap(), moved.view().hash_history(0).unwrap(), "seed {seed}");
+        assert_eq!(
+            store.view().hash(Hashed::History(None)).unwrap(),
+            moved.view().hash(Hashed::History(None)).unwrap(),
+            "seed {seed}"
+        );
         assert_eq!(store.view().logical_bytes(), moved.view().logical_bytes(), "seed {seed}");
     }
     let Reached { deletes, compactions, checkpoints, revoked, with_users, large_values } = reached;
@@ -291,7 +300,7 @@ fn damaged_databases_never_cause_a_panic() {
         let engine = MemoryEngine::open(&Disk::new()).unwrap();
         restore(&mut &converted[..], &engine, &RestoreOptions::default()).unwrap();
         let store = Store::open(engine, Default::default()).unwrap();
-        store.view().hash_history(0).unwrap();
+        store.view().hash(Hashed::History(None)).unwrap();
         Ok(())
     };
     let mut accepted = 0;

@@ -7,7 +7,7 @@ use rand::{Rng, SeedableRng};
 use stentor_harness::settings;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
-use stentor_mvcc::{Error, Options};
+use stentor_mvcc::{Error, Hashed, Options};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest};
 use stentor_proto::storagepb::log_entry::Op;
@@ -94,7 +94,7 @@ fn use_what_is_found(entries: &[(Family, Vec<u8>, Vec<u8>)]) -> Result<(), Error
     for at in 0..=view.revision().get().min(20) {
         let _ =
             view.range(&RangeRequest { key: "\0".into(), range_end: "\0".into(), revision: at, ..Default::default() });
-        let _ = view.hash_history(at);
+        let _ = view.hash(Hashed::History(Revision::new(at)));
         let _ = view.pair_at(b"a", Revision::new(at).unwrap());
     }
     for record in view.history(view.compacted().unwrap_or(Revision::ZERO), view.revision())? {

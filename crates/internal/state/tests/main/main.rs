@@ -7,3 +7,23 @@ mod damage;
 mod relays;
 mod snapshots;
 mod tables;
+
+use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::snapshot::SnapshotReader;
+use stentor_state::Store;
+use stentor_state::snapshot::{RestoreOptions, restore};
+
+fn open(disk: &Disk) -> Store {
+    Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap()
+}
+
+fn read_all(mut snapshot: SnapshotReader) -> Vec<u8> {
+    std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect()
+}
+
+/// Returns a new store with the contents of a snapshot.
+fn restored(snapshot: &[u8]) -> Store {
+    let engine = MemoryEngine::open(&Disk::new()).unwrap();
+    restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
+    Store::open(engine, Default::default()).unwrap()
+}

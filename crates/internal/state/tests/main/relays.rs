@@ -1,11 +1,8 @@
 //! A store that copies another one must equal it at every revision from its first list on, after any restart.
 
-use std::sync::Arc;
-
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use stentor_mvcc::Options;
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::engine::memory::Disk;
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
@@ -15,12 +12,9 @@ use stentor_proto::mvccpb::event::EventType;
 use stentor_proto::mvccpb::{Event, KeyValue};
 use stentor_proto::storagepb::{Relayed, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
-use stentor_state::snapshot::{RestoreOptions, restore};
-use stentor_state::{Answer, Store, View};
+use stentor_state::{ApplyResponse, Store, View};
 
-fn open(disk: &Disk) -> Store {
-    Store::open(MemoryEngine::open(disk).unwrap(), Options::default()).unwrap()
-}
+use crate::{open, read_all, restored};
 
 fn revision(n: i64) -> Revision {
     Revision::new(n).unwrap()
@@ -91,8 +85,8 @@ fn events(view: &View, from: i64, to: i64) -> Vec<Event> {
 
 fn copy(relay: &Store, events: Vec<Event>, revision: i64, compacted: i64) {
     let events = events.into_iter().map(|event| Event { prev_kv: None, ..event }).collect();
-    let answer = relay.execute(Op::Relayed(Relayed { revision, events, compacted })).unwrap();
-    assert_eq!(answer, Answer::Relayed(relay.view().revision()));
+    let response = relay.execute(Op::Relayed(Relayed { revision, events, compacted })).unwrap();
+    assert_eq!(response, ApplyResponse::Relayed(relay.view().revision()));
 }
 
 #[test]
@@ -183,14 +177,7 @@ fn a_relay_refuses_changes_of_its_own() {
     assert!(relay.view().is_relay());
 
     // A snapshot contains the keys of unknown leases, and remains a relay.
-    let mut snapshot = relay.snapshot("test").unwrap();
-    let mut bytes = Vec::new();
-    while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {
-        bytes.extend_from_slice(&chunk);
-    }
-    let engine = Arc::new(MemoryEngine::open(&Disk::new()).unwrap());
-    restore(&mut &bytes[..], &*engine, &RestoreOptions::default()).unwrap();
-    let restored = Store::open_shared(engine, Options::default()).unwrap().view();
+    let restored = restored(&read_all(relay.snapshot("test").unwrap())).view();
     assert!(restored.is_relay());
     assert_eq!(pairs(&restored, 0), pairs(&relay.view(), 0));
 }

@@ -11,6 +11,8 @@ use stentor_proto::storagepb::{BeginLineage, Identity, log_entry::Op};
 use stentor_state::snapshot::{RestoreOptions, restore};
 use stentor_state::{Store, set_identity};
 
+use crate::{read_all, restored};
+
 fn engine() -> MemoryEngine {
     MemoryEngine::open(&Disk::new()).unwrap()
 }
@@ -29,8 +31,7 @@ fn filled() -> Store {
 }
 
 pub(crate) fn snapshot(store: &Store) -> Vec<u8> {
-    let mut snapshot = store.snapshot("0.1.0").unwrap();
-    std::iter::from_fn(|| snapshot.next_chunk(1 << 20).unwrap()).flatten().collect()
+    read_all(store.snapshot("0.1.0").unwrap())
 }
 
 #[test]
@@ -55,12 +56,9 @@ fn only_snapshots_between_members_have_the_lineage() {
     assert_eq!(begin(5), begin(6), "the first one wins");
     assert_eq!(store.view().revision().get(), 1_000_000_006);
     store.require_new_lineage().unwrap();
-    let mut for_member = store.member_snapshot("0.1.0").unwrap().1;
-    let for_member = std::iter::from_fn(|| for_member.next_chunk(1 << 20).unwrap()).flatten().collect();
+    let for_member = read_all(store.member_snapshot("0.1.0").unwrap().1);
     for (snapshot, id) in [(snapshot(&store), 0), (for_member, 5)] {
-        let engine = engine();
-        restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
-        let view = Store::open(engine, Options::default()).unwrap().view();
+        let view = restored(&snapshot).view();
         assert_eq!((view.lineage().id, view.fork()), (id, None));
     }
 }
@@ -93,18 +91,12 @@ fn stored_formats_do_not_change_by_accident() {
 
 #[test]
 fn each_backup_adds_its_cluster_to_the_ancestors() {
-    let restored = |snapshot: Vec<u8>| {
-        let engine = engine();
-        restore(&mut &snapshot[..], &engine, &RestoreOptions::default()).unwrap();
-        Store::open(engine, Options::default()).unwrap()
-    };
     let mut store = filled();
     for cluster_id in 2..=20 {
-        store = restored(snapshot(&store));
+        store = restored(&snapshot(&store));
         store.set_identity(&Identity { cluster_id, ..Identity::default() }).unwrap();
     }
     assert_eq!(store.view().ancestors(), Vec::from_iter(4..20));
-    let mut for_member = store.member_snapshot("0.1.0").unwrap().1;
-    let member = restored(std::iter::from_fn(|| for_member.next_chunk(1 << 20).unwrap()).flatten().collect());
+    let member = restored(&read_all(store.member_snapshot("0.1.0").unwrap().1));
     assert_eq!(member.view().ancestors(), store.view().ancestors());
 }

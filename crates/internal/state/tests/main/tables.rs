@@ -19,7 +19,7 @@ use stentor_proto::etcdserverpb::{
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::snapshot::{RestoreOptions, restore};
-use stentor_state::{Alarm, AlarmKind, Answer, Lease, SMALL_OVERWRITE_BYTES, Store};
+use stentor_state::{Alarm, AlarmKind, ApplyResponse, Lease, SMALL_OVERWRITE_BYTES, Store};
 
 use crate::snapshots::snapshot;
 
@@ -39,8 +39,8 @@ impl Model {
         Revision::new(1 + self.changes).unwrap()
     }
 
-    /// Applies an operation. Returns its answer, unless that comes from `stentor-mvcc`.
-    fn apply(&mut self, op: &Op) -> Result<Option<Answer>, EtcdError> {
+    /// Applies an operation. Returns its response, unless that comes from `stentor-mvcc`.
+    fn apply(&mut self, op: &Op) -> Result<Option<ApplyResponse>, EtcdError> {
         self.check_alarms(op)?;
         Ok(Some(match op {
             Op::Put(put) => return self.put(put).map(|()| None),
@@ -52,12 +52,12 @@ impl Model {
             Op::Compact(_) if self.is_compacted => return Err(EtcdError::Compacted),
             Op::Compact(_) => {
                 self.is_compacted = true;
-                Answer::Compact(self.revision())
+                ApplyResponse::Compact(self.revision())
             }
             Op::LeaseGrant(grant) if self.leases.contains_key(&grant.id) => return Err(EtcdError::LeaseExist),
             Op::LeaseGrant(grant) => {
                 self.leases.insert(grant.id, Lease { ttl_seconds: grant.ttl, remaining_seconds: None });
-                Answer::LeaseGrant(self.revision())
+                ApplyResponse::LeaseGrant(self.revision())
             }
             Op::LeaseRevoke(revoke) => {
                 self.leases.remove(&revoke.id).ok_or(EtcdError::LeaseNotFound)?;
@@ -65,7 +65,7 @@ impl Model {
                 self.keys.retain(|_, lease| *lease != revoke.id);
                 let deleted = (before - self.keys.len()) as u64;
                 self.changes += i64::from(deleted > 0);
-                Answer::LeaseRevoke { revision: self.revision(), deleted }
+                ApplyResponse::LeaseRevoke { revision: self.revision(), deleted }
             }
             Op::LeaseCheckpoint(request) => {
                 for checkpoint in &request.checkpoints {
@@ -73,9 +73,9 @@ impl Model {
                         lease.remaining_seconds = Some(checkpoint.remaining_ttl).filter(|seconds| *seconds != 0);
                     }
                 }
-                Answer::LeaseCheckpoint
+                ApplyResponse::LeaseCheckpoint
             }
-            Op::Alarm(request) => Answer::Alarm(self.alarm(request)),
+            Op::Alarm(request) => ApplyResponse::Alarm(self.alarm(request)),
             _ => unreachable!("members, users and relays have tests of their own"),
         }))
     }
@@ -233,12 +233,12 @@ fn run(seed: u64, reached: &mut BTreeSet<String>) {
                 for (op, outcome) in ops.iter().zip(outcomes) {
                     let mut model = past.last().unwrap().clone();
                     let is_of_keys = matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_));
-                    let outcome = outcome.map(|answer| (!is_of_keys).then_some(answer));
+                    let outcome = outcome.map(|response| (!is_of_keys).then_some(response));
                     assert_eq!(outcome, model.apply(op), "seed {seed}: {op:?}");
                     reached.insert(match outcome {
                         Err(refusal) => format!("{refusal:?}"),
-                        Ok(Some(Answer::LeaseRevoke { deleted: 1.., .. })) => "revoke with keys".to_owned(),
-                        Ok(Some(Answer::LeaseCheckpoint)) if model.leases != past.last().unwrap().leases => {
+                        Ok(Some(ApplyResponse::LeaseRevoke { deleted: 1.., .. })) => "revoke with keys".to_owned(),
+                        Ok(Some(ApplyResponse::LeaseCheckpoint)) if model.leases != past.last().unwrap().leases => {
                             "lease checkpointed".to_owned()
                         }
                         Ok(_) if matches!(op, Op::Put(_)) && !model.alarms.is_empty() => "small overwrite".to_owned(),

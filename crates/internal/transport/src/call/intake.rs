@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use crate::budget::{BLOCK_BYTES, Charge, Priority, Purpose, too_many_requests};
-use crate::call::request::Due;
+use crate::call::request::BodyDeadline;
 use crate::fair::{Permits, Reservation};
 use crate::state::ConnectionState;
 
@@ -33,9 +33,9 @@ const SMALL_BYTES: usize = 16 << 10;
 
 /// Maximum time for which a complete upload keeps its reservation. A call that takes longer, such as one that waits for
 /// a lock, would block other uploads for as long as its client likes.
-const ANSWER_TIME: Duration = Duration::from_secs(10);
+const RESPONSE_TIME: Duration = Duration::from_secs(10);
 
-/// The memory of a request, from its headers until it is answered.
+/// The memory of a request, from its headers until its response.
 pub(crate) struct Intake<'a> {
     connection: &'a ConnectionState,
     priority: Priority,
@@ -51,7 +51,7 @@ pub(crate) struct Intake<'a> {
     announced: Announced<'a>,
     upload: Option<Box<Reservation>>,
     decoding: Option<Box<(Option<Permits>, Charge)>>,
-    due: Due,
+    due: BodyDeadline,
 }
 
 /// A call's part of [`MemoryAccount::announced`](crate::MemoryAccount::announced).
@@ -92,7 +92,7 @@ impl<'a> Intake<'a> {
             announced: Announced(connection.account.announced(), 0),
             upload: None,
             decoding: None,
-            due: Due::default(),
+            due: BodyDeadline::default(),
         }
     }
 
@@ -107,7 +107,7 @@ impl<'a> Intake<'a> {
     fn admit_as(&mut self, purpose: Purpose, body_bytes: usize) -> Result<(), Status> {
         let ConnectionState { account, unread, .. } = self.connection;
         let bytes = self.head_bytes + body_bytes;
-        // What waiting uploads have sent is charged already.
+        // The bytes that waiting uploads have sent are charged already.
         let expected = self.announced.set(bytes).saturating_sub(unread.payload_bytes()).max(bytes);
         self.purpose = if account.has_room(purpose, expected) {
             Purpose::Call
@@ -143,7 +143,7 @@ impl<'a> Intake<'a> {
             // A message has grown by decompression. Calls that hold memory while they wait for more could deadlock.
             if self.upload.take().is_some() {
                 self.charge.set_for(Purpose::Request, self.head_bytes + present);
-                self.due = Due::default();
+                self.due = BodyDeadline::default();
             }
             let pool = self.connection.account.uploads();
             let upload = match pool.reserve(bytes).now_or_never() {
@@ -160,7 +160,7 @@ impl<'a> Intake<'a> {
             };
             self.announced.set(0);
             self.charge.set_for(Purpose::Upload, self.head_bytes + bytes);
-            self.due = Due::at(upload.forfeited());
+            self.due = BodyDeadline::at(upload.evicted());
             self.upload = Some(Box::new(upload));
             Ok(())
         })
@@ -202,7 +202,7 @@ impl<'a> Intake<'a> {
             ready => ready,
         });
         let Some(data) = data.await? else {
-            self.due = Due::default();
+            self.due = BodyDeadline::default();
             return Ok(None);
         };
         if self.window.is_some() {
@@ -214,7 +214,7 @@ impl<'a> Intake<'a> {
         Ok(Some(data))
     }
 
-    /// Keeps only the head charged, for a request that is answered although its body has failed.
+    /// Keeps only the head charged, for a request that is served although its body has failed.
     pub(crate) fn discard_body(&mut self) {
         self.upload = None;
         self.announced.set(0);
@@ -224,7 +224,7 @@ impl<'a> Intake<'a> {
     /// Waits for a step of serving the request. If that takes long, gives up the reservations.
     pub(crate) async fn serve<F: Future>(&mut self, mut step: Pin<&mut F>) -> F::Output {
         if self.upload.is_some() || self.decoding.is_some() {
-            match Box::pin(timeout(ANSWER_TIME, &mut step)).await {
+            match Box::pin(timeout(RESPONSE_TIME, &mut step)).await {
                 Ok(result) => return result,
                 Err(_) => self.keep_as_buffer(),
             }

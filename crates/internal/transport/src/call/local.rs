@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{Request, Response};
 
-use crate::call::service::{Client, Entrance, answer_grpc};
+use crate::call::service::{Client, Origin, serve_grpc};
 use crate::client::WorkAccount;
 use crate::state::OpenStream;
 
@@ -18,10 +18,10 @@ use crate::state::OpenStream;
 pub struct LocalGrpc(pub(super) Arc<Client>);
 
 impl LocalGrpc {
-    /// Answers a gRPC request.
-    pub async fn answer(self, request: Request<Body>) -> Response<Body> {
+    /// Serves a gRPC request.
+    pub async fn serve(self, request: Request<Body>) -> Response<Body> {
         let stream = OpenStream::new(&self.0.connection);
-        let Ok(response) = answer_grpc(self.0, request, stream, Entrance::Local).await;
+        let Ok(response) = serve_grpc(self.0, request, stream, Origin::Local).await;
         response.map(Body::new)
     }
 

@@ -26,12 +26,12 @@ pub const JSON_FACTOR: usize = 4;
 
 /// Deadline for a body or a message, which is set when the connection first waits for data.
 #[derive(Default)]
-pub(crate) struct Due(Option<BoxFuture<'static, ()>>);
+pub(crate) struct BodyDeadline(Option<BoxFuture<'static, ()>>);
 
-impl Due {
+impl BodyDeadline {
     /// Creates a deadline that expires when `end` is ready.
-    pub(crate) fn at(end: impl Future<Output = ()> + Send + 'static) -> Due {
-        Due(Some(Box::pin(end)))
+    pub(crate) fn at(end: impl Future<Output = ()> + Send + 'static) -> BodyDeadline {
+        BodyDeadline(Some(Box::pin(end)))
     }
 
     /// Ready with an error after the deadline.
@@ -88,12 +88,12 @@ pub(crate) struct RequestBody<B> {
     /// Charge for the messages of a stream.
     charge: Charge,
     has_failed: bool,
-    due: Due,
+    due: BodyDeadline,
 }
 
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> RequestBody<B> {
     pub(crate) fn new(body: B, received: Option<Traffic>, messages: Messages, charge: Charge) -> Self {
-        RequestBody { body, received, messages, charge, has_failed: false, due: Due::default() }
+        RequestBody { body, received, messages, charge, has_failed: false, due: BodyDeadline::default() }
     }
 
     /// Reads the request of a call that isn't a client stream. It is empty if the client has sent no message.
@@ -168,7 +168,7 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for RequestBody<
             Poll::Pending if this.messages.is_unfinished() => ready!(this.due.poll(cx)),
             next => ready!(next),
         };
-        this.due = Due::default();
+        this.due = BodyDeadline::default();
         if next.is_err() {
             this.messages.clear();
             this.charge.set(0);

@@ -68,7 +68,7 @@ impl EndConditions {
     }
 }
 
-/// Optional extension of a streaming response, which tells whether its service is waiting only for news.
+/// Optional extension of a streaming response, which tells whether its service is waiting only for new events.
 ///
 /// While memory is short, an idle stream is not polled until its client has read earlier responses. Any other pending
 /// stream is polled, since it may be in a queue, and would block others if it missed its turn.

@@ -28,7 +28,7 @@ use crate::call::messages::Messages;
 use crate::call::request::{RequestBody, read_http};
 use crate::call::response::{EndConditions, Pace, ResponseBody};
 use crate::call::status;
-use crate::connection::requests::Begun;
+use crate::connection::requests::RequestExecutor;
 use crate::metrics::Call;
 use crate::server::ServerState;
 use crate::state::{ConnectionState, OpenStream};
@@ -85,15 +85,15 @@ fn grpc_router(routes: Routes) -> Router {
     })
 }
 
-/// The way by which a gRPC call has arrived.
-pub(crate) enum Entrance {
+/// The source of a gRPC call.
+pub(crate) enum Origin {
     /// A connection. The executor runs futures in the connection's task.
-    Connection(Begun),
+    Connection(RequestExecutor),
     /// An HTTP handler, which has charged what it hasn't passed on yet.
     Local,
 }
 
-/// The client at one connection, and what serves it.
+/// The client of one connection, with the services that it may call.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) server: Arc<ServerState>,
@@ -105,15 +105,19 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Answers a request. `begun` runs futures in the connection's task.
-    pub(crate) fn answer(self: &Arc<Self>, request: Request<Incoming>, begun: &Begun) -> BoxFuture<'static, Answer> {
+    /// Serves a request. `executor` runs futures in the connection's task.
+    pub(crate) fn serve(
+        self: &Arc<Self>,
+        request: Request<Incoming>,
+        executor: &RequestExecutor,
+    ) -> BoxFuture<'static, Served> {
         self.connection.set_established();
         let open = OpenStream::new(&self.connection);
         // A call of a foreign web page is refused like its other requests.
         if self.app.serves_grpc && is_grpc(&request) && self.app.browsers.allows_grpc(&request, self.is_encrypted) {
-            Box::pin(answer_grpc(self.clone(), request, open, Entrance::Connection(begun.clone())))
+            Box::pin(serve_grpc(self.clone(), request, open, Origin::Connection(executor.clone())))
         } else {
-            Box::pin(answer_http(self.clone(), request, open))
+            Box::pin(serve_http(self.clone(), request, open))
         }
     }
 
@@ -125,7 +129,7 @@ impl Client {
     }
 }
 
-type Answer = Result<Response<ResponseBody>, Infallible>;
+type Served = Result<Response<ResponseBody>, Infallible>;
 
 /// Returns whether a request is a gRPC call. gRPC requires HTTP/2.
 fn is_grpc(request: &Request<Incoming>) -> bool {
@@ -133,7 +137,7 @@ fn is_grpc(request: &Request<Incoming>) -> bool {
         && request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
 }
 
-async fn answer_http(client: Arc<Client>, request: Request<Incoming>, open: OpenStream) -> Answer {
+async fn serve_http(client: Arc<Client>, request: Request<Incoming>, open: OpenStream) -> Served {
     let settings = &client.server.settings;
     let (parts, body) = request.into_parts();
     let limit = settings.max_message_bytes.saturating_mul(JSON_FACTOR);
@@ -153,18 +157,13 @@ async fn answer_http(client: Arc<Client>, request: Request<Incoming>, open: Open
     request.extensions_mut().insert(LocalGrpc(client.clone()));
     client.describe(request.extensions_mut());
     let serve = |request| client.app.http.clone().call(request);
-    let response = intake.serve(pin!(client.app.browsers.answer(request, client.is_encrypted, serve))).await?;
+    let response = intake.serve(pin!(client.app.browsers.serve(request, client.is_encrypted, serve))).await?;
     let pace = if response.body().size_hint().exact().is_some() { Pace::Whole } else { Pace::Stream };
     let kept = intake.into_kept();
     Ok(response.map(|body| ResponseBody::new(body, None, EndConditions::default(), pace, kept, open)))
 }
 
-pub(crate) async fn answer_grpc<B>(
-    client: Arc<Client>,
-    request: Request<B>,
-    open: OpenStream,
-    entrance: Entrance,
-) -> Answer
+pub(crate) async fn serve_grpc<B>(client: Arc<Client>, request: Request<B>, open: OpenStream, origin: Origin) -> Served
 where
     B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
@@ -180,9 +179,9 @@ where
     let path = may_be_slow.then(|| path.to_owned());
     let begun = Instant::now();
 
-    let pace = match (kind.is_some_and(MethodKind::server_streams), &entrance) {
+    let pace = match (kind.is_some_and(MethodKind::server_streams), &origin) {
         (false, _) => Pace::Whole,
-        (true, Entrance::Connection(_)) if priority == Priority::Normal => Pace::Stream,
+        (true, Origin::Connection(_)) if priority == Priority::Normal => Pace::Stream,
         (true, _) => Pace::Unpaced,
     };
     let account = open.account();
@@ -191,25 +190,25 @@ where
     parts.extensions.insert(account.clone());
     let messages = Messages::new(settings.max_message_bytes, &mut parts.headers);
     let window = settings.stream_window_bytes as usize;
-    let is_remote = matches!(entrance, Entrance::Connection(_));
+    let is_remote = matches!(origin, Origin::Connection(_));
     let mut intake = Intake::new(&client.connection, &parts, priority, is_remote.then_some(window));
     let (mut response, interruption) = {
-        let answer = pin!(async {
+        let serving = pin!(async {
             intake.admit(0)?;
             let charge = account.for_request();
             // Requests are read before anything else may wait, since bytes that stay in the HTTP/2 library can't be counted.
             let mut single = Bytes::new();
-            let body = match entrance {
+            let body = match origin {
                 _ if kind.is_some_and(|kind| !kind.client_streams()) => {
                     single = RequestBody::new(body, received, messages, charge).single(&mut intake).await?;
                     Body::from(single.clone())
                 }
-                Entrance::Connection(begun) => {
+                Origin::Connection(executor) => {
                     let (body, reading) = read_ahead(Body::new(body), client.connection.clone(), window);
-                    begun.execute(reading);
+                    executor.execute(reading);
                     Body::new(RequestBody::new(body, received, messages, charge))
                 }
-                Entrance::Local => Body::new(RequestBody::new(body, received, messages, charge)),
+                Origin::Local => Body::new(RequestBody::new(body, received, messages, charge)),
             };
             intake.complete();
             let admitted = {
@@ -228,14 +227,14 @@ where
             drop(single);
             parts.extensions.extend(admitted.extensions);
             intake.make_room_for_decoding(admitted.decoded_bytes).await?;
-            let answer = pin!(client.app.grpc.clone().call(Request::from_parts(parts, body)));
-            let Ok(response) = intake.serve(answer).await;
+            let handler = pin!(client.app.grpc.clone().call(Request::from_parts(parts, body)));
+            let Ok(response) = intake.serve(handler).await;
             Ok::<_, tonic::Status>((response, admitted.interruption))
         });
         // The deadline is only borrowed, since it also applies to the body of the response.
         tokio::select! {
             biased;
-            answered = answer => answered.unwrap_or_else(|refusal| (refusal.into_http(), None)),
+            served = serving => served.unwrap_or_else(|refusal| (refusal.into_http(), None)),
             Some(()) = OptionFuture::from(deadline.as_mut()) => (deadline_response(), None),
         }
     };

@@ -15,7 +15,7 @@ use hyper_util::server::conn::auto;
 use crate::budget::Purpose;
 use crate::call::service::Client;
 use crate::connection::busy::BusyHandle;
-use crate::connection::requests::{Begun, Requests};
+use crate::connection::requests::{RequestExecutor, Requests};
 use crate::listener::ByteStream;
 use crate::settings::Settings;
 use crate::wire::io::ServerIo;
@@ -39,11 +39,11 @@ const PENDING_RESET_STREAMS: usize = 1024;
 /// Maximum number of streams that the server resets because of client errors before it closes the connection.
 const LOCAL_ERROR_RESET_STREAMS: usize = 1024;
 
-fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
+fn builder(settings: &Settings, executor: RequestExecutor) -> auto::Builder<RequestExecutor> {
     // Waiting uploads take less than half of the budget, so they can't fill this window and block other calls. h2 also
     // derives from it how many small unread frames it accepts: 16 MiB allow over 30,000.
     let connection_window = (settings.budget_bytes() / 2).clamp(16 << 20, i32::MAX as usize) as u32;
-    let mut builder = auto::Builder::new(begun);
+    let mut builder = auto::Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -74,11 +74,11 @@ fn builder(settings: &Settings, begun: Begun) -> auto::Builder<Begun> {
 pub(crate) async fn run(stream: Box<dyn ByteStream>, client: Arc<Client>, busy: BusyHandle) {
     let Client { server, connection: state, .. } = &*client;
     let io = TokioIo::new(ServerIo::new(stream, PingRule::new(server.settings.keepalive.min_time), state.clone()));
-    let begun = Begun::default();
-    let service = service_fn(|request| client.answer(request, &begun));
-    let builder = builder(&server.settings, begun.clone());
+    let executor = RequestExecutor::default();
+    let service = service_fn(|request| client.serve(request, &executor));
+    let builder = builder(&server.settings, executor.clone());
     let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(io, service));
-    let mut requests = Requests::new(begun.clone(), busy);
+    let mut requests = Requests::new(executor.clone(), busy);
     let mut stopping = false;
     let mut handshake = Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIME)));
     let mut unread = state.account.for_request();

@@ -32,9 +32,9 @@ const POLLS_PER_TURN: u32 = 64;
 
 /// Collects the requests that hyper starts on a connection, and what they start in turn.
 #[derive(Clone, Default)]
-pub(crate) struct Begun(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
+pub(crate) struct RequestExecutor(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F> hyper::rt::Executor<F> for Begun
+impl<F> hyper::rt::Executor<F> for RequestExecutor
 where
     F: Future + Send + 'static,
 {
@@ -48,7 +48,7 @@ where
 
 /// The unfinished requests of a connection.
 pub(super) struct Requests {
-    begun: Begun,
+    executor: RequestExecutor,
     busy: BusyHandle,
     running: FuturesUnordered<Request>,
     round: Arc<Round>,
@@ -58,14 +58,14 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Creates the set of requests received through `begun`.
-    pub(super) fn new(begun: Begun, busy: BusyHandle) -> Requests {
+    /// Creates the set of requests received through `executor`.
+    pub(super) fn new(executor: RequestExecutor, busy: BusyHandle) -> Requests {
         let wakes = Arc::new(Wakes { due: AtomicU8::new(CONNECTION), task: AtomicWaker::new() });
         let waker = |part| Waker::from(Arc::new(PartWaker { part, wakes: wakes.clone() }));
         let of_connection = waker(CONNECTION);
         let of_requests = waker(REQUESTS);
         Requests {
-            begun,
+            executor,
             busy,
             running: FuturesUnordered::new(),
             round: Arc::default(),
@@ -96,9 +96,9 @@ impl Requests {
                     return Poll::Ready(output);
                 }
             }
-            let begun = std::mem::take(&mut *self.begun.0.lock());
-            if !begun.is_empty() {
-                self.running.extend(begun.into_iter().map(|future| Request::new(future, self.round.clone())));
+            let started = std::mem::take(&mut *self.executor.0.lock());
+            if !started.is_empty() {
+                self.running.extend(started.into_iter().map(|future| Request::new(future, self.round.clone())));
                 self.of_requests.wake_by_ref();
             }
             WorkAccount::count_rounds(rounds);
@@ -142,8 +142,9 @@ impl Requests {
 
 impl Drop for Requests {
     fn drop(&mut self) {
-        // A request that began in the last poll of the connection has a clone of `begun`, and would keep itself alive.
-        self.begun.0.lock().clear();
+        // A request that began in the last poll of the connection has a clone of `executor`, and would keep itself
+        // alive.
+        self.executor.0.lock().clear();
     }
 }
 
@@ -259,14 +260,14 @@ mod tests {
     use crate::connection::busy::BusyQueue;
 
     /// Simulates a connection that starts the requests it receives, and ends after all of them.
-    async fn connection(begun: Begun, mut requests: mpsc::UnboundedReceiver<oneshot::Receiver<()>>) {
+    async fn connection(executor: RequestExecutor, mut requests: mpsc::UnboundedReceiver<oneshot::Receiver<()>>) {
         let running = Arc::new(AtomicUsize::new(0));
         let ended = Arc::new(Notify::new());
         while let Some(request) = requests.recv().await {
             running.fetch_add(1, Ordering::SeqCst);
             let running = running.clone();
             let ended = ended.clone();
-            begun.execute(async move {
+            executor.execute(async move {
                 request.await.unwrap();
                 running.fetch_sub(1, Ordering::SeqCst);
                 ended.notify_one();
@@ -293,7 +294,7 @@ mod tests {
                 cx.waker().wake_by_ref();
                 if turns == TURNS { Poll::Ready(()) } else { Poll::Pending }
             });
-            let mut requests = Requests::new(Begun::default(), queue.handle());
+            let mut requests = Requests::new(RequestExecutor::default(), queue.handle());
             tasks.spawn(poll_fn(move |cx| requests.poll_with(Pin::new(&mut connection), cx)));
         }
         let mut last = None;
@@ -310,13 +311,13 @@ mod tests {
     #[tokio::test]
     async fn requests_that_are_always_ready_do_not_starve_the_connection() {
         const STREAMS: usize = 100;
-        let begun = Begun::default();
+        let executor = RequestExecutor::default();
         let polls = Arc::new(AtomicUsize::new(0));
         let previous = Arc::new(Mutex::new(Waker::noop().clone()));
         for _ in 0..STREAMS {
             let polls = polls.clone();
             let previous = previous.clone();
-            begun.execute(poll_fn(move |cx| {
+            executor.execute(poll_fn(move |cx| {
                 polls.fetch_add(1, Ordering::SeqCst);
                 // Like a writer that has a new event for each stream as soon as it has run.
                 std::mem::replace(&mut *previous.lock(), cx.waker().clone()).wake();
@@ -329,7 +330,7 @@ mod tests {
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
         });
-        let mut requests = Requests::new(begun, BusyQueue::new().handle());
+        let mut requests = Requests::new(executor, BusyQueue::new().handle());
         assert!(requests.poll_with(Pin::new(&mut connection), &mut Context::from_waker(Waker::noop())).is_pending());
         assert!((STREAMS..=3 * STREAMS).contains(&longest_wait), "{longest_wait}");
     }
@@ -340,37 +341,37 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
         for _ in 0..200 {
             let (queue, requests) = mpsc::unbounded_channel();
-            let begun = Begun::default();
+            let executor = RequestExecutor::default();
             let serving = runtime.spawn(async move {
-                let mut connection = std::pin::pin!(connection(begun.clone(), requests));
-                let mut requests = Requests::new(begun, BusyQueue::new().handle());
+                let mut connection = std::pin::pin!(connection(executor.clone(), requests));
+                let mut requests = Requests::new(executor, BusyQueue::new().handle());
                 poll_fn(|cx| requests.poll_with(connection.as_mut(), cx)).await;
             });
-            let answering: Vec<_> = (0..2)
+            let responders: Vec<_> = (0..2)
                 .map(|_| {
                     let queue = queue.clone();
                     std::thread::spawn(move || {
                         for _ in 0..50 {
-                            let (answer, answered) = oneshot::channel();
-                            queue.send(answered).unwrap();
-                            answer.send(()).unwrap();
+                            let (sender, receiver) = oneshot::channel();
+                            queue.send(receiver).unwrap();
+                            sender.send(()).unwrap();
                         }
                     })
                 })
                 .collect();
             drop(queue);
-            answering.into_iter().for_each(|thread| thread.join().unwrap());
+            responders.into_iter().for_each(|thread| thread.join().unwrap());
             runtime.block_on(serving).unwrap();
         }
     }
 
     #[tokio::test]
     async fn a_request_that_begins_as_the_connection_ends_is_dropped() {
-        let begun = Begun::default();
-        let mut requests = Requests::new(begun.clone(), BusyQueue::new().handle());
-        let connection = async { begun.execute(std::future::ready(begun.clone())) };
+        let executor = RequestExecutor::default();
+        let mut requests = Requests::new(executor.clone(), BusyQueue::new().handle());
+        let connection = async { executor.execute(std::future::ready(executor.clone())) };
         assert!(requests.poll_with(std::pin::pin!(connection), &mut Context::from_waker(Waker::noop())).is_ready());
         drop(requests);
-        assert_eq!(Arc::strong_count(&begun.0), 1);
+        assert_eq!(Arc::strong_count(&executor.0), 1);
     }
 }

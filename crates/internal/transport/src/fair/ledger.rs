@@ -1,4 +1,4 @@
-//! Who holds how much of a resource.
+//! Records how much of a resource each address and each connection holds.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
 //! Shares resources between addresses, and then between the connections of each address; see docs/design/security.md.
 //!
-//! A [`Ledger`] says who holds how much. A [`FairSemaphore`] adds a queue to it. A [`MemoryPool`] uses one for uploads,
-//! and takes memory back from clients that make no progress.
+//! A [`Ledger`] records what each client holds. A [`FairSemaphore`] adds a queue to it. A [`MemoryPool`] uses one for
+//! uploads, and takes memory back from clients that make no progress.
 
 mod ledger;
 mod pool;

@@ -73,13 +73,13 @@ impl Reservation {
     /// - it hasn't moved for [`STALL_TIME`], or
     /// - calls are waiting, and no transfer of its connection is moving, or
     /// - its client holds far more than its share while others wait, and won't finish soon.
-    pub(crate) fn forfeited(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn evicted(&self) -> impl Future<Output = ()> + use<> {
         let inspect = self.permits.inspector();
         let moved = self.moved.clone();
         let progress = self.progress.clone();
         let mut before = progress.load(Relaxed);
         async move {
-            // Counts checks instead of time, so that a pause of the server isn't blamed on its clients.
+            // Counts checks instead of time, so that a pause of the server doesn't count against its clients.
             let mut still = 0;
             let mut slow = 0;
             let mut paused = 0;
@@ -150,7 +150,7 @@ mod tests {
                 }
             };
             let ended = tokio::select! {
-                () = held.forfeited() => Some(begun.elapsed().as_secs()),
+                () = held.evicted() => Some(begun.elapsed().as_secs()),
                 () = transfer => None,
                 _ = reserve(&pool, waiter.unwrap_or_default(), usize::MAX), if waiter.is_some() => unreachable!(),
             };

@@ -42,9 +42,9 @@ pub struct Permits {
     ticket: Ticket,
 }
 
-/// How a client that holds permits affects others.
-pub(super) struct Standing {
-    /// What its connection holds.
+/// The effect on other clients of one that holds permits.
+pub(super) struct Contention {
+    /// Number of permits that the client's connection holds.
     pub(super) held: usize,
     /// True if any call is waiting.
     pub(super) is_awaited: bool,
@@ -143,8 +143,8 @@ impl Permits {
         }
     }
 
-    /// Returns a function that tells the current standing of the client, and doesn't keep the permits.
-    pub(super) fn inspector(&self) -> impl Fn() -> Standing + use<> {
+    /// Returns a function that returns the current contention of the client, and doesn't keep the permits.
+    pub(super) fn inspector(&self) -> impl Fn() -> Contention + use<> {
         let semaphore = self.semaphore.clone();
         let client = self.ticket.client;
         move || {
@@ -152,11 +152,11 @@ impl Permits {
             let Allocation { permits, held, queue, waiting, .. } = &*state;
             let own = held.of_connection(client);
             let share = *permits / GREEDY_SHARE;
-            let has_stranger = queue.by_address().any(|next| next.client.address() != client.address());
-            Standing {
+            let other_address_waits = queue.by_address().any(|next| next.client.address() != client.address());
+            Contention {
                 held: own,
                 is_awaited: !waiting.is_empty(),
-                is_greedy: held.of_address(client.address()) > share && has_stranger
+                is_greedy: held.of_address(client.address()) > share && other_address_waits
                     || own > share && queue.has_neighbour_of(client),
             }
         }

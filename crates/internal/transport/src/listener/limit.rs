@@ -231,7 +231,7 @@ impl ConnectionLimit {
                 1
             });
         }
-        let is_news = is_full && !mem::replace(&mut table.is_reached, true);
+        let is_newly_reached = is_full && !mem::replace(&mut table.is_reached, true);
         drop(table);
 
         for slot in replaced {
@@ -239,7 +239,7 @@ impl ConnectionLimit {
             gauges.open.dec();
             gauges.replaced.inc();
         }
-        if is_news {
+        if is_newly_reached {
             warn!(
                 from = port.label(),
                 limit = most,

@@ -23,7 +23,7 @@ const BACKLOG: u32 = 4096;
 /// Idle time after which the kernel checks whether a client still exists, as in etcd. Otherwise the watchers of a
 /// machine that has vanished would stay for hours.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
-/// Time between two such checks that get no answer.
+/// Time between two such checks that get no response.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Byte stream of a connection. Its type is erased, so that hyper and h2 are compiled once, in this crate, instead of

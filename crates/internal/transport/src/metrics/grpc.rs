@@ -123,7 +123,7 @@ pub(crate) struct Call {
     begun: Option<Instant>,
 }
 
-/// Where the request and the response of a call record what passes through them.
+/// The counters that the request and the response of a call share.
 #[derive(Clone, Debug)]
 pub(crate) struct Traffic {
     pub(crate) method: Arc<MethodMetrics>,

@@ -49,12 +49,12 @@ impl Metrics {
     pub fn new(registry: &mut Registry, methods: &[Method], measures_streams: bool) -> Metrics {
         let budget = BudgetMetrics {
             response_bytes: registry.add(
-                "stentor_unsent_answer_bytes",
+                "stentor_unsent_response_bytes",
                 "Bytes of memory used by responses and events until the clients read them",
             ),
             request_bytes: registry.add(
                 "stentor_unfinished_request_bytes",
-                "Bytes of memory used by requests until they are answered",
+                "Bytes of memory used by requests until they are served",
             ),
             closed: registry.add(
                 "stentor_connections_closed_for_memory",

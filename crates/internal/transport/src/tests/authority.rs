@@ -130,8 +130,8 @@ async fn requests_with_any_authority_arrive_as_they_were_sent() {
     let mut seen = Seen::default();
     for seed in 0..10 {
         let mut encoder = Encoder { random: StdRng::seed_from_u64(seed), table: VecDeque::new(), seen };
-        let (mut answers, mut client) = tokio::io::split(harness.pipe());
-        let reading = tokio::spawn(async move { answers.read_to_end(&mut Vec::new()).await });
+        let (mut responses, mut client) = tokio::io::split(harness.pipe());
+        let reading = tokio::spawn(async move { responses.read_to_end(&mut Vec::new()).await });
         client.write_all(&[PREFACE, &frame(4, 0, 0, &[])].concat()).await.unwrap();
         for number in 0..REQUESTS {
             let path = format!("/{number}");

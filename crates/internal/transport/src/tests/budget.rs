@@ -18,7 +18,7 @@ async fn settle() {
 
 impl Harness {
     fn held(&self) -> f64 {
-        self.metric("stentor_unfinished_request_bytes", &[]) + self.metric("stentor_unsent_answer_bytes", &[])
+        self.metric("stentor_unfinished_request_bytes", &[]) + self.metric("stentor_unsent_response_bytes", &[])
     }
 
     fn closed(&self) -> f64 {
@@ -33,7 +33,7 @@ impl Harness {
     }
 }
 
-/// Answers a watch with `frames` full frames and reads none of its requests. Echoes other calls.
+/// Responds to a watch with `frames` full frames and reads none of its requests. Echoes other calls.
 fn streaming(frames: usize) -> App {
     app(move |request: Request<Body>| async move {
         if request.uri().path() != WATCH {
@@ -49,7 +49,7 @@ fn streaming(frames: usize) -> App {
     })
 }
 
-/// Answers each call after a while.
+/// Responds to each call after a while.
 fn slow(time: Duration) -> App {
     app(move |request: Request<Body>| async move {
         if request.uri().path() == PUT {
@@ -151,7 +151,7 @@ async fn requests_wait_for_the_memory_by_which_they_grow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn uploads_that_are_never_answered_do_not_block_others() {
+async fn uploads_without_a_response_do_not_block_others() {
     let (arrived, mut arrivals) = mpsc::unbounded_channel();
     let harness = Harness::new(app(move |_| {
         arrived.send(()).unwrap();
@@ -271,13 +271,13 @@ async fn many_streams_of_one_connection_wait_for_their_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_large_answers_of_one_connection_wait_for_their_client() {
-    let answer = Bytes::from(framed(0, &[0; 99_995]));
+async fn many_large_responses_of_one_connection_wait_for_their_client() {
+    let large = Bytes::from(framed(0, &[0; 99_995]));
     let harness = Harness::new(app(move |_| {
         let slices =
-            [0..5, 5..30_000, 30_000..60_000, 60_000..100_000].map(|range| Ok::<_, io::Error>(answer.slice(range)));
+            [0..5, 5..30_000, 30_000..60_000, 60_000..100_000].map(|range| Ok::<_, io::Error>(large.slice(range)));
         async {
-            // All calls are admitted before the first one is answered.
+            // All calls are admitted before the first one is served.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let data = Body::from_stream(futures::stream::iter(slices));
             grpc_response(Body::new(data.with_trailers(async { Some(Ok(ok_trailers())) })))

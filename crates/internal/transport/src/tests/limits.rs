@@ -106,13 +106,13 @@ async fn members_may_send_slowly_but_not_stall() {
         Keepalive { min_time: Duration::ZERO, interval: Some(Duration::from_secs(2)), timeout: Duration::from_secs(3) };
     let harness = Harness::with(app, Settings { keepalive, ..SETTINGS });
     let (mut send, _) = harness.h2().await;
-    let (answer, mut body) = send.send_request(grpc("/stentor.peer.v1.Peer/Snapshot"), false).unwrap();
+    let (response, mut body) = send.send_request(grpc("/stentor.peer.v1.Peer/Snapshot"), false).unwrap();
     for _ in 0..10 {
         body.send_data(message(1), false).unwrap();
         tokio::time::sleep(Duration::from_secs(60)).await;
     }
     body.send_data(Bytes::new(), true).unwrap();
-    assert_eq!(finish(answer).await.unwrap().0["grpc-status"], "0");
+    assert_eq!(finish(response).await.unwrap().0["grpc-status"], "0");
     let silent = lifetime(&harness, &[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).await;
     assert!(silent <= Duration::from_secs(6), "{silent:?}");
 }
@@ -126,7 +126,7 @@ async fn endless_headers_are_refused() {
     // Sends until the server stops reading.
     let filler = [b'a'; 4096];
     let mut sent = 0;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let (mut read, mut write) = tokio::io::split(pipe);
     let writing = async {
         while sent < 64 << 20 && write.write_all(&filler).await.is_ok() {
@@ -134,9 +134,9 @@ async fn endless_headers_are_refused() {
         }
         sent
     };
-    let (sent, _) = tokio::join!(writing, read.read_to_end(&mut answer));
+    let (sent, _) = tokio::join!(writing, read.read_to_end(&mut response));
     assert!(sent <= 4 << 20, "{sent} bytes of headers were taken");
-    assert!(answer.starts_with(b"HTTP/1.1 431"), "{}", String::from_utf8_lossy(&answer));
+    assert!(response.starts_with(b"HTTP/1.1 431"), "{}", String::from_utf8_lossy(&response));
 
     let (mut send, _) = harness.h2().await;
     let mut request = grpc(PUT);
@@ -172,14 +172,14 @@ async fn too_many_pings_close_the_connection() {
     let (send, mut connection) = h2::client::handshake(harness.pipe()).await.unwrap();
     let mut pings = connection.ping_pong().unwrap();
     let connection = tokio::spawn(connection);
-    let mut answered = 0;
+    let mut served = 0;
     while pings.ping(h2::Ping::opaque()).await.is_ok() {
-        answered += 1;
+        served += 1;
         tokio::time::advance(Duration::from_secs(6)).await;
-        assert!(answered < 10, "never cut");
+        assert!(served < 10, "never cut");
     }
     // Without an open stream, pings every 6 s are too frequent. The server tolerates three.
-    assert_eq!(answered, 3);
+    assert_eq!(served, 3);
     let error = connection.await.unwrap().unwrap_err();
     assert_eq!(error.reason(), Some(h2::Reason::ENHANCE_YOUR_CALM), "{error}");
     assert!(format!("{error:?}").contains("too_many_pings"), "{error:?}");

@@ -131,18 +131,18 @@ async fn http1_and_http2_share_a_port() {
 
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("it"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 OK") && response.ends_with("it"), "{response}");
 
     // gRPC over HTTP/1.1 is refused; otherwise a web page could write to the store.
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let request = "POST /grpc.health.v1.Health/Check HTTP/1.1\r\nHost: x\r\nContent-Type: application/grpc\r\n\
                    Content-Length: 5\r\nConnection: close\r\n\r\n\0\0\0\0\0";
     stream.write_all(request.as_bytes()).await.unwrap();
-    answer.clear();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    response.clear();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 404"), "{response}");
 
     // A call of an unknown service receives a gRPC status, not an HTTP error.
     let stream = tokio::net::TcpStream::connect(address).await.unwrap();

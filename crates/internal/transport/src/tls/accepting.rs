@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rustls::ServerConfig;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor as Hello, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
 use stentor_proto::debug_fields;
@@ -14,12 +15,13 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::addresses::{self, AddressMismatch};
+use super::authorities::Side;
 use super::describe::readable;
 use super::error::TlsError;
 use super::material::Material;
 use super::protocols::{provider, versions};
 use super::reloading::Reloading;
-use super::verify::ClientVerifier;
+use super::rules::Rules;
 use crate::tls_config::TlsConfig;
 
 /// ALPN protocol names.
@@ -103,9 +105,9 @@ pub(super) fn server_config(config: &TlsConfig, material: &Material) -> Result<S
     let builder = ServerConfig::builder_with_provider(provider(&config.protocols))
         .with_protocol_versions(&versions(&config.protocols))
         .map_err(TlsError::settings)?;
-    let builder = match ClientVerifier::new(config, material)? {
+    let builder = match client_verifier(config, material)? {
         None => builder.with_no_client_auth(),
-        Some(verifier) => builder.with_client_cert_verifier(Arc::new(verifier)),
+        Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
     let mut server = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     server.alpn_protocols = ALPN.map(<[u8]>::to_vec).to_vec();
@@ -113,4 +115,16 @@ pub(super) fn server_config(config: &TlsConfig, material: &Material) -> Result<S
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
     Ok(server)
+}
+
+/// Returns `None` if clients need no certificate.
+pub(super) fn client_verifier(
+    config: &TlsConfig,
+    material: &Material,
+) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
+    let Some(trust) = material.trust()? else { return Ok(None) };
+    let rules = Rules::new(config, material, trust.clone(), Side::Client)?;
+    stentor_proto::tls::client_verifier(trust, rules, &provider(&config.protocols))
+        .map(Some)
+        .map_err(TlsError::settings)
 }

@@ -34,7 +34,7 @@ impl Authorities {
     pub(super) fn check(
         &self,
         certificate: &CertificateDer<'_>,
-        further: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         if self.trust.certificates.contains(certificate) {
@@ -53,7 +53,8 @@ impl Authorities {
         };
         let parsed = EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let roots = &self.trust.roots.roots;
-        let found = parsed.verify_for_usage(self.algorithms.all, roots, further, now, usage, None, Some(&check_path));
+        let found =
+            parsed.verify_for_usage(self.algorithms.all, roots, intermediates, now, usage, None, Some(&check_path));
         found.map(drop).map_err(|_| refusal.into_inner())
     }
 

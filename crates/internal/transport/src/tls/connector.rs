@@ -8,7 +8,7 @@ use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use stentor_proto::debug_fields;
-use stentor_proto::tls::{ServerVerifier, Servers};
+use stentor_proto::tls::{EtcdPolicy, server_verifier};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -62,21 +62,20 @@ debug_fields!(PeerConnector {});
 
 fn client_config(config: &TlsConfig, material: &Material) -> Result<ClientConfig, TlsError> {
     let provider = provider(&config.protocols);
-    let algorithms = provider.signature_verification_algorithms;
     let own = material.as_client().certified()?;
-    let servers = match (material.trust()?, &config.certificate) {
+    let verifier = match (material.trust()?, &config.certificate) {
         (Some(trust), _) => {
             let rules = Rules::new(config, material, trust.clone(), Side::Server)?;
-            Servers::Trusted(trust, Some(Box::new(rules)))
+            server_verifier(Some(trust), rules, &provider)
         }
-        (None, OwnCertificate::SelfSigned { .. }) => Servers::Any,
+        (None, OwnCertificate::SelfSigned { .. }) => server_verifier(None, EtcdPolicy, &provider),
         (None, OwnCertificate::Files(_)) => return Err(TlsError::NoAuthority),
     };
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&versions(&config.protocols))
         .map_err(TlsError::settings)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ServerVerifier { servers, algorithms }))
+        .with_custom_certificate_verifier(verifier.map_err(TlsError::settings)?)
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
     client.alpn_protocols = vec![ALPN.to_vec()];
     // Session resumption would skip the verification of certificates that may have changed since.

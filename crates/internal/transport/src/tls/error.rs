@@ -15,7 +15,7 @@ pub enum TlsError {
     },
     /// A generated certificate can't be stored.
     #[error("can't save the generated certificate in {path}: {cause}")]
-    Keep {
+    Save {
         /// The directory.
         path: PathBuf,
         /// Error of the operating system.

@@ -5,14 +5,12 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use rustls::pki_types::UnixTime;
-use rustls::server::danger::ClientCertVerifier as _;
 
-use super::accepting::server_config;
+use super::accepting::{client_verifier, server_config};
 use super::addresses::CertificateNames;
 use super::error::TlsError;
 use super::expiry::WARNING_TIME;
 use super::material::{File, Material};
-use super::verify::ClientVerifier;
 use super::{describe, rules};
 use crate::tls_config::{OwnCertificate, TlsConfig};
 
@@ -65,7 +63,7 @@ pub fn check_files(config: &TlsConfig, warnings: &mut Vec<String>) -> Result<(),
 pub fn check_as_member(config: &TlsConfig) -> Result<(), TlsError> {
     let OwnCertificate::Files(_) = &config.certificate else { return Ok(()) };
     let material = Material::read(config)?;
-    let Some(verifier) = ClientVerifier::new(config, &material)? else { return Ok(()) };
+    let Some(verifier) = client_verifier(config, &material)? else { return Ok(()) };
     let shown = material.as_client();
     let chain = shown.certified()?.cert;
     let why = match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {

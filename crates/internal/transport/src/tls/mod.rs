@@ -19,7 +19,6 @@ mod rules;
 mod self_signed;
 #[cfg(test)]
 mod tests;
-mod verify;
 
 pub use accepting::{Acceptor, Refused};
 pub use connector::PeerConnector;

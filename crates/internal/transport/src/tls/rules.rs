@@ -7,7 +7,7 @@ use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, OtherError};
-use stentor_proto::tls::{Requirements, Trust};
+use stentor_proto::tls::{Policy, Trust};
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 
@@ -17,7 +17,7 @@ use super::material::Material;
 use super::protocols::provider;
 use crate::tls_config::{Allowed, TlsConfig};
 
-/// Rules for certificates, in a form that is fast to check.
+/// The policy of a server: the rules of etcd, and the requirements that its flags add.
 #[derive(Debug)]
 pub(super) struct Rules {
     /// Serial numbers of revoked certificates, regardless of the issuer, as in etcd.
@@ -60,16 +60,16 @@ impl Rules {
     }
 }
 
-impl Requirements for Rules {
-    fn check(
+impl Policy for Rules {
+    fn check_requirements(
         &self,
         certificate: &CertificateDer<'_>,
-        further: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), CertificateError> {
-        self.authorities.check(certificate, further, now)?;
+        self.authorities.check(certificate, intermediates, now)?;
         if !self.revoked.is_empty() {
-            for shown in std::iter::once(certificate).chain(further) {
+            for shown in std::iter::once(certificate).chain(intermediates) {
                 if self.revoked.contains(&number(parse(shown)?.raw_serial())) {
                     return Err(CertificateError::Revoked);
                 }

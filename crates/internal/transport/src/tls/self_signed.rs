@@ -33,19 +33,19 @@ pub(super) fn read(directory: &Path, hosts: &[String], years: u64, now: SystemTi
     let _alone = MAKING.lock();
     let files = files(directory);
     match Pair::read(&files) {
-        Ok(pair) if holds(&pair, now) => return Ok(pair),
+        Ok(pair) if is_valid(&pair, now) => return Ok(pair),
         Ok(_) => info!(path = %files.certificate.display(), "replacing an expired or damaged certificate"),
         Err(TlsError::Read { cause, .. }) if cause.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
     let pair = make(files, hosts, years, now).map_err(TlsError::settings)?;
-    keep(directory, &pair).map_err(|cause| TlsError::Keep { path: directory.to_path_buf(), cause })?;
+    save(directory, &pair).map_err(|cause| TlsError::Save { path: directory.to_path_buf(), cause })?;
     info!(path = %pair.certificate.path.display(), years, "generated a self-signed certificate");
     Ok(pair)
 }
 
 /// Returns whether the certificate and the key are valid now.
-fn holds(pair: &Pair, now: SystemTime) -> bool {
+fn is_valid(pair: &Pair, now: SystemTime) -> bool {
     pair.certified().is_ok_and(|certified| certified.cert.first().and_then(expiry) > Some(now))
 }
 
@@ -67,7 +67,7 @@ fn make(files: FilePair, hosts: &[String], years: u64, now: SystemTime) -> Resul
     })
 }
 
-fn keep(directory: &Path, pair: &Pair) -> io::Result<()> {
+fn save(directory: &Path, pair: &Pair) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);

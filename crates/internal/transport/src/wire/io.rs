@@ -55,7 +55,7 @@ pub(crate) struct ServerIo {
     stream: Box<dyn ByteStream>,
     /// Bytes that were not written to the stream yet.
     gathered: BytesMut,
-    /// The [poll](ConnectionState::polls) whose flushes were delayed. One in a later poll must write.
+    /// The [poll](ConnectionState::polls) whose flushes were delayed. A flush in a later poll must write.
     delayed_in: Option<usize>,
     /// Charge for the calls that have begun since a write had to wait. `None` after a complete flush.
     backlog: Option<Charge>,

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use stentor_proto::durable;
 
 use super::errors::io_error;
-use super::manifest::{NOTE_FILE, Note};
+use super::manifest::{END_MARKER_FILE, EndMarker};
 use super::trash::Intake;
 use crate::engine::parse::format::{self, Format};
 use crate::engine::{BlobWriter, EngineError};
@@ -26,7 +26,7 @@ pub(super) struct Directory {
     /// True if there has never been a database.
     pub(super) is_new: bool,
     /// Set once the database is open, so that a failed attempt changes nothing.
-    note: Mutex<Option<Note>>,
+    marker: Mutex<Option<EndMarker>>,
     /// Held while a blob is opened or replaced.
     blobs: Mutex<()>,
     _lock: Lock,
@@ -35,7 +35,7 @@ pub(super) struct Directory {
 impl Drop for Directory {
     fn drop(&mut self) {
         // Closing the database has flushed it.
-        self.note_manifest();
+        self.mark_manifest_end();
     }
 }
 
@@ -84,33 +84,33 @@ impl Directory {
         }
         let is_new = !must_exist && !files.was_used;
         if !is_new {
-            Note::read(&path)?.unwrap_or_default().check(&path)?;
+            EndMarker::read(&path)?.unwrap_or_default().check(&path)?;
         }
-        Ok(Directory { path, is_new, note: Mutex::new(None), blobs: Mutex::new(()), _lock: lock })
+        Ok(Directory { path, is_new, marker: Mutex::new(None), blobs: Mutex::new(()), _lock: lock })
     }
 
     /// Records durably that the directory has a database, which is open now.
     pub(super) fn opened(&self) -> Result<(), EngineError> {
-        self.note.lock().insert(Note::default()).advance(&self.path)?;
-        let path = self.path.join(NOTE_FILE);
+        self.marker.lock().insert(EndMarker::default()).advance(&self.path)?;
+        let path = self.path.join(END_MARKER_FILE);
         durable::sync(&path).map_err(io_error("sync", &path))?;
         sync_directory(&self.path)
     }
 
-    /// Notes the current end of the manifest, unless another thread is doing so. The note may lag.
-    pub(super) fn note_manifest(&self) {
-        if let Some(mut note) = self.note.try_lock()
-            && let Some(note) = note.as_mut()
-            && let Err(error) = note.advance(&self.path)
+    /// Records the current end of the manifest, unless another thread is doing so. The marker may lag.
+    pub(super) fn mark_manifest_end(&self) {
+        if let Some(mut marker) = self.marker.try_lock()
+            && let Some(marker) = marker.as_mut()
+            && let Err(error) = marker.advance(&self.path)
         {
-            tracing::debug!(%error, "can't note the end of the manifest");
+            tracing::debug!(%error, "can't record the end of the manifest");
         }
     }
 
     /// Checks the manifest of the open database.
     pub(super) fn check_manifest(&self) -> Result<(), EngineError> {
-        let note = *self.note.lock();
-        note.unwrap_or_default().check(&self.path)
+        let marker = *self.marker.lock();
+        marker.unwrap_or_default().check(&self.path)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -200,7 +200,7 @@ impl Files {
             let entry = entry.map_err(io_error("list", path))?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_used_log = name.ends_with(".log") && entry.metadata().is_ok_and(|log| log.len() > 0);
-            let shows_use = name == NOTE_FILE || name.ends_with(".sst") || is_used_log;
+            let shows_use = name == END_MARKER_FILE || name.ends_with(".sst") || is_used_log;
             files.was_used |= shows_use;
             if shows_use || name == "CURRENT" || name.starts_with("MANIFEST-") {
                 files.of_a_database = Some(name);

@@ -1,8 +1,8 @@
 //! Detects a manifest that has lost its end, or was replaced.
 //!
 //! The manifest lists the tables. RocksDB takes one that is cut short for the result of a crash: it opens an older
-//! state, and deletes the newer tables. So the engine notes in a file of its own how much of the manifest is durable,
-//! and checks that before RocksDB touches anything. The note may lag, but is never ahead.
+//! state, and deletes the newer tables. So the engine records in an *end marker* how much of the manifest is durable,
+//! and checks that before RocksDB touches anything. The marker may lag, but is never ahead.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -12,12 +12,12 @@ use super::errors::io_error;
 use crate::engine::EngineError;
 use crate::engine::parse::log::complete_len;
 
-/// The file with the note. Once it exists, the database has been created.
-pub(super) const NOTE_FILE: &str = "STENTOR-MANIFEST";
+/// The file with the marker. Once it exists, the database has been created.
+pub(super) const END_MARKER_FILE: &str = "STENTOR-MANIFEST";
 
 /// The durable beginning of a manifest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Note {
+pub(super) struct EndMarker {
     /// Number in the name of the manifest. Each new one has a higher number.
     number: u64,
     len: u64,
@@ -25,23 +25,23 @@ pub(super) struct Note {
     crc: u32,
 }
 
-impl Note {
-    /// Reads the note of a directory. Returns `None` if it is missing or invalid: it holds no data, and is written
+impl EndMarker {
+    /// Reads the marker of a directory. Returns `None` if it is missing or invalid: it holds no data, and is written
     /// again once the database is open.
-    pub(super) fn read(directory: &Path) -> Result<Option<Note>, EngineError> {
-        match read(&directory.join(NOTE_FILE)) {
+    pub(super) fn read(directory: &Path) -> Result<Option<EndMarker>, EngineError> {
+        match read(&directory.join(END_MARKER_FILE)) {
             Err(EngineError::Corrupt(_)) => Ok(None),
-            bytes => Ok(bytes?.and_then(|bytes| Note::decode(&bytes))),
+            bytes => Ok(bytes?.and_then(|bytes| EndMarker::decode(&bytes))),
         }
     }
 
-    fn decode(bytes: &[u8]) -> Option<Note> {
+    fn decode(bytes: &[u8]) -> Option<EndMarker> {
         let (number, rest) = bytes.split_first_chunk()?;
         let (len, rest) = rest.split_first_chunk()?;
         let number = u64::from_be_bytes(*number);
         let len = u64::from_be_bytes(*len);
-        let note = Note { number, len, crc: u32::from_be_bytes(*rest.first_chunk()?) };
-        bytes.starts_with(&note.encode()).then_some(note)
+        let marker = EndMarker { number, len, crc: u32::from_be_bytes(*rest.first_chunk()?) };
+        bytes.starts_with(&marker.encode()).then_some(marker)
     }
 
     fn encode(self) -> Vec<u8> {
@@ -50,7 +50,7 @@ impl Note {
         bytes
     }
 
-    /// Checks that the current manifest begins as noted, or is a later one.
+    /// Checks that the current manifest begins as recorded, or is a later one.
     pub(super) fn check(self, directory: &Path) -> Result<(), EngineError> {
         let damaged = |what: &str| Err(EngineError::Corrupt(format!("{}: {what}", directory.display())));
         let Some(number) = current(directory)? else { return damaged("the file CURRENT is missing or invalid") };
@@ -62,18 +62,18 @@ impl Note {
             let is_replaced = current(directory)?.is_some_and(|now| now > number);
             return if is_replaced { Ok(()) } else { damaged(&format!("the file {} is missing", name(number))) };
         };
-        let noted = usize::try_from(self.len).ok().and_then(|len| manifest.get(..len));
-        if number == self.number && noted.map(crc32c::crc32c) != Some(self.crc) {
+        let recorded = usize::try_from(self.len).ok().and_then(|len| manifest.get(..len));
+        if number == self.number && recorded.map(crc32c::crc32c) != Some(self.crc) {
             return damaged(&format!("the file {} lacks some of the {} bytes written to it", name(number), self.len));
         }
         Ok(())
     }
 
-    /// Notes what was added to the manifest. Never lowers the note, so that damage can still be found.
+    /// Records what was added to the manifest. Never lowers the marker, so that damage can still be found.
     pub(super) fn advance(&mut self, directory: &Path) -> Result<(), EngineError> {
         let Some(number) = current(directory)?.filter(|number| *number >= self.number) else { return Ok(()) };
-        let known = if number == self.number { *self } else { Note { number, ..Note::default() } };
-        let path = directory.join(NOTE_FILE);
+        let known = if number == self.number { *self } else { EndMarker { number, ..EndMarker::default() } };
+        let path = directory.join(END_MARKER_FILE);
         let mut run = || -> io::Result<()> {
             let mut manifest = File::open(directory.join(name(number)))?;
             let mut added = Vec::new();
@@ -90,7 +90,7 @@ impl Note {
                 stentor_proto::durable::sync(directory)?;
             }
             let len = known.len + added.len() as u64;
-            let next = Note { number, len, crc: crc32c::crc32c_append(known.crc, &added) };
+            let next = EndMarker { number, len, crc: crc32c::crc32c_append(known.crc, &added) };
             // Overwritten in place, which needs no free space.
             File::options().write(true).create(true).truncate(false).open(&path)?.write_all(&next.encode())?;
             *self = next;

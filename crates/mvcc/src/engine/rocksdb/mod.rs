@@ -242,7 +242,7 @@ impl RocksDbEngine {
     fn flush_tables(&self) -> Result<(), EngineError> {
         let families = [self.family(Family::History)?, self.family(Family::Meta)?];
         self.persisting(|| self.db.flush_cfs_opt(&families, &FlushOptions::default()).map_err(engine_error))?;
-        self.directory.note_manifest();
+        self.directory.mark_manifest_end();
         self.check_background()
     }
 
@@ -347,7 +347,7 @@ impl Engine for RocksDbEngine {
         options.set_read_tier(ReadTier::Persisted);
         let value = self.get_with(family, key, &options)?;
         // The caller relies on this value, which a flush in the background may have written.
-        self.directory.note_manifest();
+        self.directory.mark_manifest_end();
         Ok(value)
     }
 

@@ -11,7 +11,7 @@ use std::{fs, io, mem};
 use ::rocksdb::{BlockBasedOptions, DB, DEFAULT_COLUMN_FAMILY_NAME, Direction, IteratorMode, LiveFile};
 
 use super::errors::{engine_error, io_error};
-use super::manifest::Note;
+use super::manifest::EndMarker;
 use super::options::family_name;
 use crate::engine::{Batch, Durability, Engine, EngineError, Family};
 
@@ -35,7 +35,7 @@ pub(crate) struct Remains {
 impl Remains {
     /// Opens the database in `path`. Creates the directory `scratch` for links to its tables.
     pub(crate) fn open(path: &Path, scratch: &Path) -> Result<Remains, EngineError> {
-        let listed = match Note::read(path)?.unwrap_or_default().check(path).and_then(|()| open(path)) {
+        let listed = match EndMarker::read(path)?.unwrap_or_default().check(path).and_then(|()| open(path)) {
             Err(EngineError::Corrupt(_)) => None,
             listed => Some(listed?),
         };

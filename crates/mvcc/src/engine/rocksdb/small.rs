@@ -25,7 +25,7 @@ impl RocksDbEngine {
         // Otherwise the tables would only be moved to the last level.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.db.compact_range_cf_opt(self.family(Family::History)?, Some(first), Some(last), &options);
-        self.directory.note_manifest();
+        self.directory.mark_manifest_end();
         self.check_background()
     }
 }

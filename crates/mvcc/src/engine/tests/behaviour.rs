@@ -124,7 +124,7 @@ pub(super) fn many_keys_are_read_in_one_call(storage: &dyn TestStorage) {
     engine.flush().unwrap();
     let wanted: Vec<[u8; 12]> = [400, 3, 0, 0, 499, 498].map(key).to_vec();
     let values = |read: &dyn Read| -> Vec<Option<String>> {
-        let found = read.get_many(History, &wanted).unwrap();
+        let found = super::get_many(read, History, &wanted);
         found.into_iter().map(|value| value.map(text)).collect()
     };
     let expected = [Some("400"), None, Some("0"), Some("0"), None, Some("498")].map(|v| v.map(str::to_owned));
@@ -135,13 +135,13 @@ pub(super) fn many_keys_are_read_in_one_call(storage: &dyn TestStorage) {
     engine.write(batch, Durability::Buffered).unwrap();
     assert_eq!(values(&*view), expected);
     assert_eq!(values(&*engine)[0], None);
-    assert!(engine.get_many(History, &[]).unwrap().is_empty());
+    assert!(super::get_many(&*engine, History, &[]).is_empty());
 
     // Many adjacent keys, with a gap, and beyond the last one; and one that is far away.
     let near = (0..120).chain(300..520).rev().map(key);
     let wanted: Vec<[u8; 12]> = near.chain([[9; 12]]).collect();
     for read in [&*engine as &dyn Read, &*view] {
-        let found = read.get_many(History, &wanted).unwrap();
+        let found = super::get_many(read, History, &wanted);
         let one_by_one: Vec<_> = wanted.iter().map(|key| read.get(History, key).unwrap()).collect();
         assert_eq!(found, one_by_one);
         for still_wanted in [0, 100] {

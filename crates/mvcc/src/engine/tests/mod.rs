@@ -8,6 +8,21 @@ mod processes;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
 
+use bytes::Bytes;
+
+use super::{Family, Read};
+
+/// Reads the values of many keys in one call, and returns them in the order of the keys.
+fn get_many(read: &dyn Read, family: Family, keys: &[[u8; 12]]) -> Vec<Option<Bytes>> {
+    let mut values = vec![None; keys.len()];
+    let mut keep = |position: usize, value: &[u8]| {
+        values[position] = Some(Bytes::copy_from_slice(value));
+        keys.len()
+    };
+    read.visit_many(family, keys, &mut keep).unwrap();
+    values
+}
+
 /// A deterministic random generator.
 struct Random(u64);
 

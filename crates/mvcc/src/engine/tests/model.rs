@@ -117,7 +117,7 @@ impl Model {
                 if self.random.below(2) == 0 {
                     keys.sort();
                 }
-                let found = read.get_many(family, &keys).unwrap();
+                let found = super::get_many(read, family, &keys);
                 let key = |key: &Key| (family, Bytes::copy_from_slice(key));
                 let expected: Vec<Option<Bytes>> = keys.iter().map(|k| expected.get(&key(k)).cloned()).collect();
                 assert_eq!(found, expected);

@@ -3,7 +3,7 @@
 //! Every record has its time, so history is its own index. The jumps of the cluster time divide it into *eras*. Within
 //! an era, times never decrease, and a binary search finds the revision of a time.
 //!
-//! Nobody knows whether the clock was wrong before a jump or after it. The current clock is believed, and so is each
+//! Nobody knows whether the clock was wrong before a jump or after it. The current clock is trusted, and so is each
 //! era whose later jumps cancel out.
 
 use stentor_proto::Revision;
@@ -36,7 +36,7 @@ struct Era {
     began_ms: u64,
     ended_ms: u64,
     /// True if its clock agrees with the current one.
-    is_believed: bool,
+    is_trusted: bool,
 }
 
 /// Returns all eras, newest first.
@@ -47,8 +47,8 @@ fn eras(jumps: &[ClockJump]) -> Vec<Era> {
     let mut jumped_ms = 0_i128;
     // The first era begins with the empty store.
     for jump in jumps.iter().rev().chain([&ClockJump::default()]) {
-        let is_believed = jumped_ms.abs() <= CLOCK_TOLERANCE_MS.into();
-        eras.push(Era { began_at: jump.revision, ended_at, began_ms: jump.to_unix_ms, ended_ms, is_believed });
+        let is_trusted = jumped_ms.abs() <= CLOCK_TOLERANCE_MS.into();
+        eras.push(Era { began_at: jump.revision, ended_at, began_ms: jump.to_unix_ms, ended_ms, is_trusted });
         ended_at = jump.revision;
         ended_ms = jump.from_unix_ms;
         jumped_ms += i128::from(jump.to_unix_ms) - i128::from(jump.from_unix_ms);
@@ -84,15 +84,15 @@ impl Timeline<'_> {
         let oldest = self.oldest()?;
         let eras = eras(jumps);
         let begun = || eras.iter().filter(|era| era.began_ms <= unix_ms);
-        let believed = begun().find(|era| era.is_believed && unix_ms <= era.ended_ms);
-        let era = believed.or_else(|| begun().next()).ok_or(Error::TooOld { oldest })?;
+        let trusted = begun().find(|era| era.is_trusted && unix_ms <= era.ended_ms);
+        let era = trusted.or_else(|| begun().next()).ok_or(Error::TooOld { oldest })?;
         let revision = self.revision_in(era, unix_ms)?.ok_or(Error::TooOld { oldest })?;
-        // A restore or an import has left this state, and it isn't known when.
+        // This state comes from a restore or an import, whose time is unknown.
         let is_timeless = revision > Revision::FIRST && revision == oldest.revision && oldest.unix_ms == 0;
         // The time may belong to writes that were lost.
         let precedes_skipped = self.is_skipped(revision.next())?;
-        let mut is_reliable = believed.is_some() && !is_timeless && !precedes_skipped;
-        for other in eras.iter().filter(|other| !other.is_believed) {
+        let mut is_reliable = trusted.is_some() && !is_timeless && !precedes_skipped;
+        for other in eras.iter().filter(|other| !other.is_trusted) {
             is_reliable = is_reliable && !self.has_revision_near(other, unix_ms)?;
         }
         Ok(Resolved { revision, is_reliable })

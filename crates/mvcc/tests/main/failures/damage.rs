@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use prost::Message as _;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
 use stentor_mvcc::engine::{Batch, Durability, Engine, EngineError, Family};
-use stentor_mvcc::{ChangeId, Error, Scrub, Store, verify};
+use stentor_mvcc::{ChangeId, Error, Hashed, Scrub, Store, verify};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use stentor_proto::storagepb::Compaction;
@@ -101,7 +101,7 @@ fn every_read_reports_damage_once() {
             while snapshot.next_chunk(1 << 20)?.is_some() {}
             Ok(())
         }),
-        ("hash", |store| store.view().hash_kv(0).map(drop)),
+        ("hash", |store| store.view().hash(Hashed::Pairs(None)).map(drop)),
         ("write", |store| store.put(PutRequest { ignore_value: true, ..put("a", "") }).map(drop)),
         ("compaction", |store| store.finish_compactions()),
         ("scrub", |store| verify(&*store.engine())),

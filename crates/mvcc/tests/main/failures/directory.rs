@@ -103,7 +103,7 @@ fn damaged_files_never_lead_to_other_content() {
                 let mut bad = good.clone();
                 bad.remove(name);
                 bad.extend(replacement.map(|bytes| (name.clone(), bytes)));
-                // Only the manifest and its note depend on how the store was closed.
+                // Only the manifest and its end marker depend on how the store was closed.
                 if bad != *good && (ending == "stop" || name.contains("MANIFEST")) {
                     found += u32::from(is_damaged(&bad, &own.content, &format!("{name} {damage} after a {ending}")));
                 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{
     Batch, BlobWriter, DamageSignal, Durability, Engine, EngineError, Family, Read, Scan, Sizes,
 };
-use stentor_mvcc::{CompactionStep, Error};
+use stentor_mvcc::{CompactionStep, Error, Hashed};
 use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::response_op::Response;
@@ -18,7 +18,7 @@ use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
 use super::{content, everything, options, put};
-use crate::application::{self, Answer, Entry, Op, Outcome, Store};
+use crate::application::{self, Applied, Entry, Op, Outcome, Store};
 
 /// An engine in which a single read fails.
 struct Faulty {
@@ -30,7 +30,7 @@ struct Faulty {
 
 impl Faulty {
     fn new(panics: bool) -> Arc<Faulty> {
-        let engine = MemoryEngine::open(&Disk::new()).unwrap();
+        let engine = MemoryEngine::default();
         Arc::new(Faulty { engine, left: AtomicI64::new(-1), panics })
     }
 
@@ -102,7 +102,7 @@ fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// Returns a group in which every kind of operation reads from history, at least for its answer.
+/// Returns a group in which every kind of operation reads from history, at least for its response.
 fn group() -> Vec<Op> {
     let delete = |key: &'static str, prev_kv| DeleteRangeRequest { key: key.into(), prev_kv, ..Default::default() };
     let compare = Compare {
@@ -132,16 +132,16 @@ fn group() -> Vec<Op> {
     ]
 }
 
-/// Applies operations as one group. The reads for their answers are still outstanding.
+/// Applies operations as one group. The reads for their responses are still outstanding.
 fn apply(store: &Store, ops: Vec<Op>) -> Result<Vec<Outcome>, Error> {
     application::apply(store, &ops.into_iter().map(|op| Entry { time_unix_ms: 1, op }).collect::<Vec<_>>())
 }
 
-fn read(outcomes: Vec<Outcome>) -> Result<Vec<Answer>, Error> {
+fn read(outcomes: Vec<Outcome>) -> Result<Vec<Applied>, Error> {
     application::read(outcomes)?.into_iter().map(|outcome| Ok(outcome?)).collect()
 }
 
-fn execute(store: &Store, op: Op) -> Result<Answer, Error> {
+fn execute(store: &Store, op: Op) -> Result<Applied, Error> {
     Ok(read(apply(store, vec![op])?)?.remove(0))
 }
 
@@ -165,7 +165,7 @@ fn leaves_no_trace(panics: bool) {
         let before = content(&store);
         let leases = store.published().extension.clone();
         let revision = store.view().revision();
-        let hash = store.view().hash_history(0).unwrap();
+        let hash = store.view().hash(Hashed::History(None)).unwrap();
 
         engine.left.store(failed, Ordering::SeqCst);
         match catch_unwind(AssertUnwindSafe(|| apply(&store, group()))) {
@@ -178,10 +178,10 @@ fn leaves_no_trace(panics: bool) {
         failed += 1;
 
         assert_eq!(content(&store), before);
-        assert_eq!((store.view().revision(), store.view().hash_history(0).unwrap()), (revision, hash));
+        assert_eq!((store.view().revision(), store.view().hash(Hashed::History(None)).unwrap()), (revision, hash));
         assert_eq!(store.published().extension, leases);
-        let answers = read(apply(&store, group()).unwrap()).unwrap();
-        assert_eq!(answers, expected, "after read {failed} had failed");
+        let responses = read(apply(&store, group()).unwrap()).unwrap();
+        assert_eq!(responses, expected, "after read {failed} had failed");
         assert_eq!(content(&store), "a=2 d=2 z=0");
     }
     assert!(failed >= 3, "only {failed} reads");
@@ -197,9 +197,9 @@ fn groups_that_panic_have_no_effect() {
     leaves_no_trace(true);
 }
 
-/// Reading a large answer must not delay other writes.
+/// Reading a large response must not delay other writes.
 #[test]
-fn reads_for_an_answer_do_not_delay_the_writer() {
+fn reads_for_a_response_do_not_delay_the_writer() {
     let engine = Faulty::new(true);
     let store = filled(&engine);
     let sorted = RangeRequest { sort_order: 1, sort_target: 4, ..everything() };
@@ -222,8 +222,10 @@ fn reads_for_an_answer_do_not_delay_the_writer() {
     engine.left.store(-1, Ordering::SeqCst);
     assert_eq!(content(&store), "a=3 d=1 e=1");
 
-    let answers = read(outcomes).unwrap();
-    let [Answer::Txn(txn), Answer::Put(put), Answer::DeleteRange(delete)] = &answers[..] else { panic!("{answers:?}") };
+    let responses = read(outcomes).unwrap();
+    let [Applied::Txn(txn), Applied::Put(put), Applied::DeleteRange(delete)] = &responses[..] else {
+        panic!("{responses:?}")
+    };
     let line = |pairs: &[KeyValue]| {
         let pair = |pair: &KeyValue| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii());
         pairs.iter().map(pair).collect::<Vec<_>>().join(" ")
@@ -246,7 +248,7 @@ fn reads_for_an_answer_do_not_delay_the_writer() {
 }
 
 #[test]
-fn compaction_keeps_records_of_unread_answers() {
+fn compaction_keeps_records_of_unread_responses() {
     let engine = Faulty::new(false);
     let store = filled(&engine);
     let txn = TxnRequest {
@@ -259,8 +261,8 @@ fn compaction_keeps_records_of_unread_answers() {
     }
     execute(&store, Op::Compact(store.view().revision().get())).unwrap();
     assert_eq!(store.compact_step(100).unwrap(), CompactionStep::Waiting);
-    let Answer::Txn(answer) = read(outcomes).unwrap().remove(0) else { panic!("it was a transaction") };
-    let Some(Response::ResponseRange(range)) = &answer.known().responses[0].response else { panic!("{answer:?}") };
+    let Applied::Txn(response) = read(outcomes).unwrap().remove(0) else { panic!("it was a transaction") };
+    let Some(Response::ResponseRange(range)) = &response.known().responses[0].response else { panic!("{response:?}") };
     assert!(range.kvs.len() == 5 && range.kvs.iter().all(|pair| pair.value == "1"), "{range:?}");
     assert_ne!(store.compact_step(100).unwrap(), CompactionStep::Waiting);
 }
@@ -306,7 +308,7 @@ fn reclaiming_space_continues_after_a_failed_read() {
         execute(&store, Op::Put(put("a", value))).unwrap();
     }
     execute(&store, Op::Compact(store.view().revision().get())).unwrap();
-    let hash = store.view().hash_history(0).unwrap();
+    let hash = store.view().hash(Hashed::History(None)).unwrap();
     let mut failed = 0;
     loop {
         // Fail the next read of the step each time.
@@ -320,7 +322,7 @@ fn reclaiming_space_continues_after_a_failed_read() {
         assert!(failed < 100, "the operation never succeeds");
     }
     engine.left.store(-1, Ordering::SeqCst);
-    assert_eq!(store.view().hash_history(0).unwrap(), hash);
+    assert_eq!(store.view().hash(Hashed::History(None)).unwrap(), hash);
     assert_eq!(content(&store), "a=3 b=1 c=1 d=1 e=1");
 }
 
@@ -337,8 +339,8 @@ fn failed_reads_affect_no_other_reads() {
         }
     };
     all(&|| view.range(&everything()).map(drop));
-    all(&|| view.hash_history(0).map(drop));
-    all(&|| view.hash_kv(0).map(drop));
+    all(&|| view.hash(Hashed::History(None)).map(drop));
+    all(&|| view.hash(Hashed::Pairs(None)).map(drop));
     all(&|| view.history(Revision::FIRST, view.revision())?.collect::<Result<Vec<_>, _>>().map(drop));
     all(&|| Store::open_with(engine.clone(), options()).map(drop));
     execute(&store, Op::Put(put("f", "1"))).unwrap();

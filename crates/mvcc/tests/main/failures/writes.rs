@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use stentor_mvcc::engine::EngineError;
 use stentor_mvcc::engine::memory::{Disk, Fault};
-use stentor_mvcc::{Commit, CompactionStep, Error, Observer, Store};
+use stentor_mvcc::{Commit, CompactionStep, Error, Hashed, Observer, Store};
 use stentor_proto::Revision;
 
 use super::{content, open, put};
@@ -110,14 +110,14 @@ fn failing_to_reclaim_space_keeps_everything_readable() {
     assert!(matches!(error, Error::Engine(EngineError::Io(_))), "{error}");
     assert!(store.put(put("b", "1")).is_err(), "writes are refused");
     assert!(store.compact_step(1).is_err());
-    let hash = store.view().hash_history(0).unwrap();
+    let hash = store.view().hash(Hashed::History(None)).unwrap();
     assert_eq!(content(&store), "a=4");
     assert_eq!(store.view().history(Revision::new(4).unwrap(), Revision::new(5).unwrap()).unwrap().count(), 2);
 
     drop(store);
     let store = open(&disk).unwrap();
     store.finish_compactions().unwrap();
-    assert_eq!(store.view().hash_history(0).unwrap(), hash);
+    assert_eq!(store.view().hash(Hashed::History(None)).unwrap(), hash);
     let before = store.view().pair_at(b"a", Revision::new(3).unwrap()).unwrap().unwrap();
     assert_eq!(before.value, "2");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use stentor_mvcc::engine::Family;
-use stentor_mvcc::engine::memory::{Disk, Fault, MemoryEngine};
+use stentor_mvcc::engine::memory::{Fault, MemoryEngine};
 use stentor_mvcc::history::{Error, PAGE_BYTES, Retention, Space, Step, TreeEntry, Unusable};
 use stentor_mvcc::snapshot::restore;
 use stentor_mvcc::{ChangeId, CompactionStep};
@@ -184,7 +184,7 @@ fn a_received_store_with_a_gap_restarts_the_archive() {
     leader.put("k", "a");
     let compacted = leader.put("k", "b");
     leader.compact();
-    let engine = MemoryEngine::open(&Disk::new()).unwrap();
+    let engine = MemoryEngine::default();
     let mut snapshot = leader.store.snapshot("").unwrap();
     let mut bytes = Vec::new();
     while let Some(chunk) = snapshot.next_chunk(1 << 20).unwrap() {

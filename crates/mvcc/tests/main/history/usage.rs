@@ -113,7 +113,7 @@ fn largest(fixture: &Fixture, prefix: &str, precision: Precision) -> Usage {
 }
 
 #[test]
-fn deleted_values_are_blamed_wherever_they_hide() {
+fn deleted_values_are_attributed_to_their_prefix() {
     // In a prefix of their own, among many keys of a prefix, and without a prefix.
     for (hog, row) in [("/hog/", "/hog/"), ("/a/1500/", "/a/"), ("/hog", "/hog0")] {
         let fixture = Fixture::new(UNLIMITED);
@@ -126,8 +126,8 @@ fn deleted_values_are_blamed_wherever_they_hide() {
         }
         fixture.delete(&KeyInterval::prefix(hog));
         for (precision, prefix) in [(Precision::Sampled, ""), (Precision::Sampled, "/"), (Precision::Exact, "")] {
-            let blamed = largest(&fixture, prefix, precision);
-            assert!(blamed.key == row && blamed.history_bytes.value > 3 << 20, "{hog}: {blamed:?}");
+            let attributed = largest(&fixture, prefix, precision);
+            assert!(attributed.key == row && attributed.history_bytes.value > 3 << 20, "{hog}: {attributed:?}");
         }
         let (before, total) =
             (fixture.store.view().counted_bytes(), measure(&fixture, "", Precision::Exact, &[]).total);
@@ -142,7 +142,7 @@ fn estimates_add_up_to_the_size_of_the_store() {
     for n in 0..6_000 {
         fixture.put(format!("/{}/{}", n % 2, n % 1_000), vec![0; n % 2 * 100 + n % 77]);
     }
-    let blamed = largest(&fixture, "", Precision::Sampled);
-    assert_eq!(blamed.key, "/1/");
-    assert_near(blamed.history_bytes, largest(&fixture, "", Precision::Exact).history_bytes.value);
+    let attributed = largest(&fixture, "", Precision::Sampled);
+    assert_eq!(attributed.key, "/1/");
+    assert_near(attributed.history_bytes, largest(&fixture, "", Precision::Exact).history_bytes.value);
 }

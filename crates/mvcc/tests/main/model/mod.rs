@@ -13,7 +13,7 @@ use stentor_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRe
 use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::{EtcdError, Revision};
 
-use crate::application::{Answer, Entry, Op, Outcome};
+use crate::application::{Applied, Entry, Op, Outcome};
 pub(crate) use check::{check_key, check_put, check_txn};
 pub(crate) use read::Found;
 use read::{in_range, range};
@@ -135,13 +135,13 @@ impl Model {
             revision: self.revision() + 1,
             time_unix_ms: entry.time_unix_ms,
         };
-        let answer = match &entry.op {
+        let response = match &entry.op {
             Op::Put(put) => {
                 self.lease_exists(put.lease)?;
-                Answer::Put(change.put(put)?.into())
+                Applied::Put(change.put(put)?.into())
             }
-            Op::DeleteRange(delete) => Answer::DeleteRange(change.delete_range(delete).into()),
-            Op::Txn(request) => Answer::Txn(self.txn(&mut change, request)?.into()),
+            Op::DeleteRange(delete) => Applied::DeleteRange(change.delete_range(delete).into()),
+            Op::Txn(request) => Applied::Txn(self.txn(&mut change, request)?.into()),
             Op::Compact(at) => {
                 if *at <= self.compacted {
                     return Err(EtcdError::Compacted);
@@ -149,25 +149,25 @@ impl Model {
                     return Err(EtcdError::FutureRev);
                 }
                 self.compacted = *at;
-                Answer::Compact(revision(self.revision()))
+                Applied::Compact(revision(self.revision()))
             }
             Op::Grant(id) => {
                 self.leases.insert(*id);
-                Answer::Grant
+                Applied::Grant
             }
             Op::Revoke(id) => {
                 self.leases.remove(id);
                 for key in self.keys_of(*id) {
                     change.delete(&key);
                 }
-                Answer::Revoke((revision(change.current()), change.events.len() as u64))
+                Applied::Revoke((revision(change.current()), change.events.len() as u64))
             }
         };
         if !change.events.is_empty() {
             self.states.push(Rc::new(change.state));
             self.events.extend(change.events);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn lease_exists(&self, lease: i64) -> Result<(), EtcdError> {

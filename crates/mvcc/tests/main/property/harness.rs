@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use stentor_mvcc::engine::{Durability, Engine};
 use stentor_mvcc::snapshot::{RecordAction, RestoreOptions, restore_with};
-use stentor_mvcc::{Commit, CompactionStep, Coverage, Observer, Options, Published, check};
+use stentor_mvcc::{Commit, CompactionStep, Coverage, Hashed, Observer, Options, Published, Revision, check};
 use stentor_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use stentor_proto::{EtcdError, KeyInterval};
 
@@ -219,7 +219,7 @@ impl<P: TestStorage> Harness<P> {
             entries.push(entry);
         }
         let outcomes = apply(self.store(), &entries)?;
-        ensure!(outcomes == expected, "the answers were {outcomes:#?}, not {expected:#?}");
+        ensure!(outcomes == expected, "the responses were {outcomes:#?}, not {expected:#?}");
         self.log.extend(entries.into_iter().zip(expected));
         self.after_group()
     }
@@ -301,7 +301,7 @@ impl<P: TestStorage> Harness<P> {
         }
         let expected = self.model.read_only_txn(&request);
         let found = refusal(self.store().view().txn(&request))?;
-        ensure!(found == expected, "{request:#?} answered {found:#?}, not {expected:#?}");
+        ensure!(found == expected, "{request:#?} returned {found:#?}, not {expected:#?}");
         Ok(())
     }
 
@@ -471,20 +471,21 @@ impl<P: TestStorage> Harness<P> {
     }
 
     /// Applies the same entries in different groups to another store, and reclaims space at different times. Its
-    /// answers and its content must be the same.
+    /// responses and its content must be the same.
     pub(crate) fn twin(&self, group: usize) -> Checked {
         let storage = crate::storage::Memory::new();
         let twin = Store::open_with(storage.open(), Options::default()).map_err(|e| e.to_string())?;
         for chunk in self.log.chunks(group) {
             let (entries, expected): (Vec<_>, Vec<_>) = chunk.iter().cloned().unzip();
             let outcomes = apply(&twin, &entries)?;
-            ensure!(outcomes == expected, "in groups of {group} the answers were {outcomes:#?}, not {expected:#?}");
+            ensure!(outcomes == expected, "in groups of {group} the responses were {outcomes:#?}, not {expected:#?}");
             twin.finish_compactions().map_err(|e| e.to_string())?;
         }
         let view = self.store().view();
         let twin = twin.published();
         for at in self.model.compacted.max(1)..=self.model.revision() {
-            let (ours, theirs) = (refusal(view.hash_history(at))?, refusal(twin.view.hash_history(at))?);
+            let hashed = Hashed::History(Revision::new(at));
+            let (ours, theirs) = (refusal(view.hash(hashed))?, refusal(twin.view.hash(hashed))?);
             ensure!(ours == theirs, "a store with groups of {group} has the hash {theirs:?} at {at}, not {ours:?}");
         }
         verify::leases(&twin, &self.model)
@@ -498,7 +499,7 @@ fn apply(store: &Store, entries: &[Entry]) -> Result<Vec<Outcome>, String> {
 /// Separates refusals from errors that must not happen here.
 pub(crate) fn refusal<T>(result: Result<T, stentor_mvcc::Error>) -> Result<Result<T, EtcdError>, String> {
     match result {
-        Ok(answer) => Ok(Ok(answer)),
+        Ok(response) => Ok(Ok(response)),
         Err(stentor_mvcc::Error::Refused(error)) => Ok(Err(error)),
         Err(error) => Err(format!("the store failed: {error}")),
     }

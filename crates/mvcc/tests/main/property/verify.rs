@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use prost::Message;
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
+use stentor_mvcc::engine::memory::MemoryEngine;
 use stentor_mvcc::engine::{Batch, Durability, Engine, Family};
-use stentor_mvcc::key_index::{Generation, KeyChange};
-use stentor_mvcc::{ChangeId, LeaseId, Options, Published, Record, Store, View};
+use stentor_mvcc::internal::Encoder;
+use stentor_mvcc::internal::key_index::{Generation, KeyChange};
+use stentor_mvcc::{ChangeId, Hashed, LeaseId, Options, Published, Record, Store, View};
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use stentor_proto::{EtcdError, KeyInterval, Revision};
 
@@ -71,8 +72,7 @@ pub(crate) fn range(view: &View, request: &RangeRequest, expected: &Result<Found
     }
     let found = found.map(|(found, _)| found);
     ensure!(found == *expected, "{request:#?} found {found:#?}, not {expected:#?}");
-    let encoded =
-        refusal(view.encode_range(request, &ResponseHeader::default()).and_then(stentor_mvcc::Encoder::into_vec))?;
+    let encoded = refusal(Encoder::range(view, request, &ResponseHeader::default()).and_then(Encoder::into_vec))?;
     let decoded = match encoded {
         Ok(bytes) => Ok(RangeResponse::decode(&bytes[..]).map_err(|e| e.to_string())?),
         Err(error) => Err(error),
@@ -142,7 +142,8 @@ pub(crate) fn hash(view: &View, model: &Model, at: i64) -> Checked {
     } else {
         Ok((model.pairs_hash(hashed), model.history_hash(hashed)))
     };
-    let (pairs, history) = (refusal(view.hash_kv(at))?, refusal(view.hash_history(at))?);
+    let pairs = refusal(view.hash(Hashed::Pairs(Revision::new(at))))?;
+    let history = refusal(view.hash(Hashed::History(Revision::new(at))))?;
     let found = pairs.and_then(|pairs| Ok((pairs.hash, history?.hash)));
     ensure!(found == expected, "the hashes at {at} are {found:?}, not {expected:?}");
     Ok(())
@@ -192,7 +193,7 @@ pub(crate) fn same_as_without_checkpoint(view: &View, engine: &dyn Engine) -> Ch
             batch.put(family, key, value);
         }
     }
-    let copy = MemoryEngine::open(&Disk::new()).map_err(|e| e.to_string())?;
+    let copy = MemoryEngine::default();
     copy.write(batch, Durability::Synced).map_err(|e| e.to_string())?;
     let copy = Store::open(copy, Options::default()).map_err(|e| e.to_string())?.view();
     let (ours, theirs) = (index(view), index(&copy));

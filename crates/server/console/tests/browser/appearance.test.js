@@ -23,7 +23,7 @@ const SCENES = {
   keys: [`keys?key=${SETTINGS}&show=diff`, (page) => see(page, ".line.added", "orders-replica")],
   editor: [
     "keys?key=/config/search/ranking.yaml",
-    (page) => press(page, "Edit").then(() => see(page, ".verdict", "Valid YAML")),
+    (page) => press(page, "Edit").then(() => see(page, ".validity", "Valid YAML")),
   ],
   everything: ["changes", (page) => see(page, ".facets", "/orders/")],
   leases: ["leases", (page) => Promise.all([see(page, ".queue", "holder"), see(page, "td", "/services/")])],

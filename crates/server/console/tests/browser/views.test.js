@@ -175,7 +175,7 @@ test("Usage leads from a prefix to its keys", async (t) => {
 });
 
 // This fills the store, so it comes last.
-test("Usage blames the prefix whose history has filled the quota", async (t) => {
+test("Usage names the prefix whose history has filled the quota", async (t) => {
   await assert.rejects(async () => {
     for (;;) {
       await member.gateway.call("kv/put", { key: btoa("/hog/a"), value: btoa("x".repeat(1_000_000)) });

@@ -110,11 +110,11 @@ export class Gateway {
     const options = { method: "POST", body: JSON.stringify(request), headers, signal };
     const response = await fetch(new URL(path, this.#base), options).catch(unreachable);
     if (response.ok) return response;
-    // A proxy may answer with something other than JSON.
+    // A proxy may respond with something other than JSON.
     const body = await response.json().catch(() => ({}));
     const status = body.error?.message ? body.error : body;
     const code = status.code ?? (response.status >= 500 ? Code.UNAVAILABLE : Code.UNKNOWN);
-    throw new CallError(code, status.message ?? `the server answered with status ${response.status}`);
+    throw new CallError(code, status.message ?? `the server responded with status ${response.status}`);
   }
 }
 

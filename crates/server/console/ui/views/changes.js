@@ -281,7 +281,7 @@ function Difference({ difference, span, opens, selection }) {
   `;
 }
 
-/** Shows how the value differs. If that is the sum of several writes, it lists them first, so that the last author isn't blamed for all. */
+/** Shows how the value differs. If that is the sum of several writes, it lists them first, so that the last author doesn't seem to have made all. */
 function Values({ bytes: key, from, to }) {
   const { store } = useSession();
   async function load(signal) {

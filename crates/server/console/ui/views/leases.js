@@ -130,7 +130,7 @@ function Lease({ id, ttl_seconds = 0, remaining_ms = 0, key_count = 0, keys = []
         ${keys.length === 0 && html`<span class="muted">no keys</span>`}
       </td>
       <td class="key muted">${hexId(id)}</td>
-      <td class="share" title=${remainingMs < 0 ? "The leader hasn't answered" : undefined}>
+      <td class="share" title=${remainingMs < 0 ? "The leader hasn't responded" : undefined}>
         <${Bar} fraction=${fraction} tone=${fraction < NEARLY_EXPIRED ? "warning" : "good"} />${remaining}
       </td>
       <td class="number muted" data-label="of">${duration(grantedMs)}</td>

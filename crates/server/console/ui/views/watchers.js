@@ -77,7 +77,7 @@ async function loadWatchers(gateway, { prefix, isBehind, sort }, signal) {
     rows: watchers.map(toRow),
     coverage,
     members: members.length,
-    answered: members.filter(({ error }) => !error).length,
+    responded: members.filter(({ error }) => !error).length,
     all: number(totals.synced) + behind,
     behind,
     blocked: number(totals.blocked),
@@ -132,18 +132,18 @@ export function Watchers({ params: { prefix = "", only, client = "", sort, rever
           <thead><tr>${Object.entries(COLUMNS).map(heading)}</tr></thead>
           <tbody>${rows.map((row) => html`<${Row} key=${row.id} ...${row} />`)}</tbody>
         </table>
-        ${data && rows.length === 0 && html`<${Empty} title=${none}>${data.answered < data.members && "Not all members have answered."}<//>`}
+        ${data && rows.length === 0 && html`<${Empty} title=${none}>${data.responded < data.members && "Not all members have responded."}<//>`}
       </div>
     </section>
   `;
 }
 
 function Totals({ data }) {
-  const isPartial = data?.answered < data?.members;
+  const isPartial = data?.responded < data?.members;
   const atLeast = (text) => (isPartial ? `≥ ${text}` : text);
   const isTimeUnknown = data?.behind > 0 && data.slowestMs === 0;
   const revisions = data && plural(data.slowestRevisions, "revision");
-  const members = data && `${isPartial ? `${data.answered} of ` : ""}${plural(data.members, "member")}`;
+  const members = data && `${isPartial ? `${data.responded} of ` : ""}${plural(data.members, "member")}`;
   return html`
     <div class="stats">
       <${Stat} label="Watchers" value=${data && atLeast(count(data.all))} note=${data && `in ${plural(data.streams, "stream")} on ${members}`} />

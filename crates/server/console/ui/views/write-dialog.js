@@ -57,7 +57,7 @@ export function WriteDialog({ write: { action, key, base, target }, onDone, onCa
       ${action === "create" && keyField}
       ${draft.tools && html`<${Editor} ...${draft} hasFocus=${action === "edit"} onInput=${draft.setText} />`}
       <${Problem} error=${draft.error} />
-      <${Verdict} ...${draft} />
+      <${Validity} ...${draft} />
     </div>
   `;
   const asksTwice = !isEditing && draft.isBroken;
@@ -112,12 +112,12 @@ function useDocument(bytes) {
 }
 
 /** Says whether the text is valid, and how it will be saved. */
-function Verdict({ language, mistake, isEscaped, isIndented }) {
+function Validity({ language, mistake, isEscaped, isIndented }) {
   const name = FORMATS[language].label;
-  const verdict = mistake ? `Not valid ${name}: ${mistake}` : language === "text" ? name : `Valid ${name}`;
+  const validity = mistake ? `Not valid ${name}: ${mistake}` : language === "text" ? name : `Valid ${name}`;
   return html`
-    <p class="verdict ${mistake ? "danger" : language === "text" ? "" : "good"}">
-      <span role="status"><span class="dot" />${verdict}</span>
+    <p class="validity ${mistake ? "danger" : language === "text" ? "" : "good"}">
+      <span role="status"><span class="dot" />${validity}</span>
       ${isEscaped && html`<span class="muted">\\xNN stands for a special byte</span>`}
       ${isIndented && !mistake && html`<span class="muted">Saved on one line, as before</span>`}
     </p>

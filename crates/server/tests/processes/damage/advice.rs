@@ -1,18 +1,15 @@
 //! Each refusal to use a data directory gives advice. These tests follow it. The table does so for `stentor salvage`.
 
 use std::fs;
-use std::time::Instant;
 
 use stentor_harness::process::{Peer, Server};
 use stentor_harness::programs::Release;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
-use tokio::time::sleep;
 
 use super::files::{Harm, Part};
-use super::{POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, failure, refusal, set_aside, start_three, stentor};
-use crate::harness::TIMEOUT;
-use crate::processes::{start, stop, unstarted};
+use super::{QUICK, SCRUBBED, Written, connect, failure, refusal, set_aside, start_three, stentor};
+use crate::{retry, start, stop, unstarted};
 
 #[track_caller]
 fn says(advice: &str, text: &str) {
@@ -83,11 +80,7 @@ async fn a_removed_member_is_not_repaired() {
     let members = cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner().members;
     let id = members.iter().find(|member| member.name == "m0").unwrap().id;
     stop(removed).await;
-    let due = Instant::now() + TIMEOUT;
-    while let Err(error) = cluster.member_remove(MemberRemoveRequest { id }).await {
-        assert!(Instant::now() < due, "{error}");
-        sleep(POLL_INTERVAL).await;
-    }
+    retry(async || cluster.member_remove(MemberRemoveRequest { id }).await).await;
     Part::Log.damage(&removed.data_dir(), Harm::Delete);
     says(&refusal(removed).await, "If this member was removed, add it again");
     assert!(set_aside(removed).is_empty());

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{POLL_INTERVAL, QUICK, Written, connect, files, stentor};
 use crate::harness::TIMEOUT;
-use crate::processes::http_get;
+use crate::http_get;
 
 const AUTO: &str = "--initial-cluster-state=auto";
 const WAITING: &str = "waiting until its cluster runs";

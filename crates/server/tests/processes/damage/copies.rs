@@ -3,16 +3,14 @@
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{Processes, READY, Server, ctl_command};
 use stentor_harness::programs::stentorctl;
-use stentor_proto::etcdserverpb::StatusRequest;
-use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::peerpb::MembersRequest;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
 use super::{POLL_INTERVAL, QUICK, Written, connect, files, replace, salvage, set_aside, start_three, stentor};
-use crate::harness::TIMEOUT;
-use crate::processes::{http_get, stop, unstarted};
+use crate::harness::{TIMEOUT, status};
+use crate::{http_get, stop, unstarted};
 
 const OUTDATED: &str = "this member has an older copy of its data";
 
@@ -30,16 +28,16 @@ fn put_back(server: &mut Server) {
 /// Copies a member and starts it again. Returns once the next member knows that the copy is outdated.
 async fn take_outdated_copy(three: &mut [Server], member: usize, written: &mut Written) {
     take_copy(&mut three[member]);
-    let witness = &three[member + 1];
-    written.put(witness, member).await;
-    let status = MaintenanceClient::new(connect(witness)).status(StatusRequest {}).await.unwrap().into_inner();
-    let mut peer = PeerClient::new(Endpoint::try_from(witness.peer.clone().unwrap().url).unwrap().connect_lazy());
+    let voter = &three[member + 1];
+    written.put(voter, member).await;
+    let status = status(connect(voter)).await;
+    let mut peer = PeerClient::new(Endpoint::try_from(voter.peer.clone().unwrap().url).unwrap().connect_lazy());
     three[member].restart().unwrap();
     let name = three[member].peer.clone().unwrap().name;
     let known = async {
         loop {
             let members = peer.members(MembersRequest {}).await.unwrap().into_inner().members;
-            if members.iter().any(|member| member.name == name && member.held_index >= status.raft_applied_index) {
+            if members.iter().any(|member| member.name == name && member.durable_index >= status.raft_applied_index) {
                 return;
             }
             sleep(POLL_INTERVAL).await;
@@ -137,11 +135,11 @@ async fn a_lost_store_is_not_replaced_by_one_of_an_abandoned_history() {
 }
 
 #[tokio::test]
-async fn a_witness_that_was_killed_still_reveals_an_older_copy() {
+async fn a_peer_that_was_killed_still_reveals_an_older_copy() {
     let mut three = start_three();
     let mut written = Written::to(&three[0]).await;
     take_outdated_copy(&mut three, 1, &mut written).await;
-    // The witness has its knowledge among the committed entries that it must replay.
+    // The peer has its knowledge among the committed entries that it must replay.
     for key in 0..100 {
         written.put(&three[2], key).await;
     }

@@ -107,7 +107,7 @@ pub(super) fn truncate_log(data_dir: &Path) {
     log.reset(applied, state).unwrap();
     assert!(!old[0].exists());
     log.append(Some(state), &entries, Durability::Synced).unwrap();
-    log.settle().unwrap();
+    log.sync_all().unwrap();
 }
 
 /// Flips a bit of the value that begins with this text, in the table that has it.
@@ -197,7 +197,7 @@ fn damage(path: &Path, harm: Harm) {
         return fs::remove_file(path).unwrap();
     }
     if harm == Harm::Unreadable {
-        return crate::processes::preload::make_unreadable(path);
+        return crate::preload::make_unreadable(path);
     }
     let mut bytes = fs::read(path).unwrap();
     // Damage at the end of a file is the hardest to tell from a crash. The log has zeros after its end.

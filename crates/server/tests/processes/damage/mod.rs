@@ -64,8 +64,8 @@ impl Written {
         let due = Instant::now() + TIMEOUT;
         loop {
             match KvClient::new(connect(server)).put(put(&key, value.clone())).await {
-                Ok(answer) => {
-                    let revision = revision(answer.into_inner().header);
+                Ok(response) => {
+                    let revision = revision(response.into_inner().header);
                     assert!(revision > self.revision(), "revision {revision} is used again:\n{}", server.log_tail());
                     self.0.insert(key, (value, revision));
                     return revision;
@@ -89,16 +89,16 @@ impl Written {
         self.0.values().map(|(_, revision)| *revision).max().unwrap_or(0)
     }
 
-    /// Returns the first answer that a server gives from its own store, or `None` if it ends before.
+    /// Returns the first response that a server gives from its own store, or `None` if it ends before.
     async fn read(server: &mut Server) -> Result<Option<Written>> {
         let due = Instant::now() + TIMEOUT;
         while server.exit_status()?.is_none() {
             let mut kv = KvClient::new(connect(server));
-            if let Ok(Ok(answer)) =
+            if let Ok(Ok(response)) =
                 timeout(TIMEOUT, kv.range(RangeRequest { serializable: true, ..prefixed("k") })).await
             {
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-                let pairs = answer.into_inner().kvs.into_iter();
+                let pairs = response.into_inner().kvs.into_iter();
                 return Ok(Some(Written(
                     pairs.map(|kv| (text(&kv.key), (text(&kv.value), kv.mod_revision))).collect(),
                 )));
@@ -109,7 +109,7 @@ impl Written {
         Ok(None)
     }
 
-    /// Checks that the first answer of a server has exactly these keys.
+    /// Checks that the first response of a server has exactly these keys.
     async fn is_served_by(&self, server: &mut Server) {
         assert_eq!(Written::read(server).await.unwrap().as_ref(), Some(self), "{}", server.log_tail());
     }

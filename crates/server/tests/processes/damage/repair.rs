@@ -14,8 +14,8 @@ use tonic::Code;
 use super::files::{Harm, Part, named, truncate_log};
 use super::{QUICK, Written, connect, replace, set_aside, start_three, stentor};
 use crate::harness::get;
-use crate::processes::resources::prepare_with_shell;
-use crate::processes::{http_get, preload, stop};
+use crate::resources::prepare_with_shell;
+use crate::{http_get, preload, stop};
 
 const WAITING: &str = "the repair needs intact members";
 
@@ -129,7 +129,7 @@ async fn a_repair_without_room_deletes_the_damaged_store_once_a_majority_is_inta
         for key in 0..24 {
             Written::default().put_value(&three[0], key, value.clone()).await;
         }
-        // Later writes keep the answers small, and leave the large values in the history.
+        // Later writes keep the responses small, and leave the large values in the history.
         let mut written = Written::default();
         for key in 0..24 {
             written.put(&three[0], key).await;

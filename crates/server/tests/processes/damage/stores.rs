@@ -9,7 +9,7 @@ use stentor_mvcc::engine::rocksdb::{Options, RocksDbEngine};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest, RangeRequest, StatusRequest};
+use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, HashKvRequest, RangeRequest};
 use stentor_proto::historypb::Moment;
 use stentor_proto::historypb::moment::At;
 use stentor_state::Store;
@@ -19,9 +19,9 @@ use super::files::{self, Harm, Part};
 use super::{
     POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, refusal, replace, salvage, set_aside, start_three, stentor,
 };
-use crate::harness::{TIMEOUT, get, refused};
-use crate::history::value_at;
-use crate::processes::{preload, start, stop, unstarted};
+use crate::harness::history::value_at;
+use crate::harness::{TIMEOUT, get, refused, status};
+use crate::{preload, start, stop, unstarted};
 
 /// Writes ten keys twice and a last one, from revision 2 on. Returns all values in that order.
 async fn write_twice(server: &Server) -> (Written, Vec<String>) {
@@ -117,7 +117,7 @@ async fn a_leader_that_cannot_read_a_table_repairs_itself() {
     let (mut written, _) = write_twice(&three[0]).await;
     let mut leader = 0;
     for (number, member) in three.iter().enumerate() {
-        let status = MaintenanceClient::new(connect(member)).status(StatusRequest {}).await.unwrap().into_inner();
+        let status = status(connect(member)).await;
         if status.leader == status.header.unwrap().member_id {
             leader = number;
         }

@@ -22,9 +22,9 @@ use tokio::time::sleep;
 
 use super::files::{self, HARMS, Harm, PARTS, Part};
 use super::{POLL_INTERVAL, QUICK, SCRUBBED, Written, connect, failure, replace, salvage, set_aside, stentor};
+use crate::harness::history::value_at;
 use crate::harness::{TIMEOUT, quick_or_full};
-use crate::history::value_at;
-use crate::processes::preload;
+use crate::preload;
 
 const FLAGS: [&str; 3] = [QUICK[0], QUICK[1], "--history-retention=1h"];
 
@@ -211,12 +211,12 @@ impl Subject {
         Ok(false)
     }
 
-    /// Checks every answer of a member, until it has shown all of its data. Returns false if it ends before.
+    /// Checks every response of a member, until it has shown all of its data. Returns false if it ends before.
     async fn serves(&mut self, member: usize) -> Result<bool> {
         let due = Instant::now() + TIMEOUT;
         let hash = async |server: &Server, revision| {
-            let answer = MaintenanceClient::new(connect(server)).hash_kv(HashKvRequest { revision }).await;
-            answer.ok().map(|answer| (answer.get_ref().hash, answer.get_ref().compact_revision))
+            let response = MaintenanceClient::new(connect(server)).hash_kv(HashKvRequest { revision }).await;
+            response.ok().map(|response| (response.get_ref().hash, response.get_ref().compact_revision))
         };
         while let Some(found) = Written::read(&mut self.servers[member]).await? {
             ensure!(found == self.written, "it serves {found:?} instead of {:?}", self.written);
@@ -339,7 +339,7 @@ async fn run(lane: Lane, other_cluster: &Path) -> (Outcomes, String) {
 }
 
 #[tokio::test]
-async fn no_damage_leads_to_a_wrong_answer() {
+async fn no_damage_leads_to_a_wrong_response() {
     let mut stranger = Subject::start(Lane { members: 1, damaged: 1, is_killed: false }).await;
     let other_cluster = &stranger.preserve(0, "copy", 30).await;
     let mut outcomes = Outcomes::new();

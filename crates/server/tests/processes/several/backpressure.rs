@@ -8,8 +8,8 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::processes::http_get;
-use crate::processes::resources::metric;
+use crate::http_get;
+use crate::resources::metric;
 
 /// Watches `hot` with many ranges, for each of which the server encodes the events again. Discarding them takes far less time.
 async fn watch_and_discard(address: String) {

@@ -9,9 +9,9 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 
 use super::{ALL, put_until_done, unstarted_three};
 use crate::harness::prefixed;
-use crate::processes::preload;
-use crate::processes::tls::channel;
-use crate::tls::clients::client;
+use crate::harness::tls::client;
+use crate::preload;
+use crate::tls::channel;
 
 /// Creates a cluster with `https` URLs between the members, without starting it.
 fn with_encrypted_peers(flags: &[&str]) -> Processes {

@@ -1,7 +1,6 @@
 //! A surviving member of a cluster without quorum becomes a new cluster.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{Peer, Server, free_url};
@@ -10,11 +9,10 @@ use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{
     HashKvRequest, HashKvResponse, Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
 };
-use tokio::time::sleep;
 
 use super::{put_until_done, start_three};
-use crate::harness::{TIMEOUT, get, prefixed, put, revision};
-use crate::processes::{channel, kv, unstarted};
+use crate::harness::{get, prefixed, put, revision};
+use crate::{channel, kv, retry, unstarted};
 
 const KEYS: usize = 60;
 
@@ -40,11 +38,7 @@ async fn add_voter(alone: &Server) -> Server {
     new.peer =
         Some(Peer { cluster: format!("{}={},new={url}", old.name, old.peer_ur_ls[0]), ..Peer::alone("new", &url) });
     new.restart().unwrap();
-    let due = Instant::now() + TIMEOUT;
-    while let Err(error) = cluster.member_promote(MemberPromoteRequest { id }).await {
-        assert!(Instant::now() < due, "{error}");
-        sleep(Duration::from_millis(50)).await;
-    }
+    retry(async || cluster.member_promote(MemberPromoteRequest { id }).await).await;
     new
 }
 

@@ -17,7 +17,7 @@ use tokio_stream::StreamExt as _;
 
 use super::{put_until_done, start_three, until_logged};
 use crate::harness::{TIMEOUT, get, put, revision};
-use crate::processes::{channel, kv, start, stentor};
+use crate::{channel, kv, start, stentor};
 
 const REFUSED: &str = "not serving clients, because";
 const FAST: &[&str] = &["--heartbeat-interval=30", "--election-timeout=300"];

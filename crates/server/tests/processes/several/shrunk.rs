@@ -1,13 +1,12 @@
 //! Members are removed until one is left.
 
-use std::time::Instant;
-
 use stentor_harness::cluster::Cluster as _;
 use stentor_proto::etcdserverpb::MemberRemoveRequest;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 
 use super::{ALL, put_until_done, start_three};
-use crate::harness::{TIMEOUT, get};
+use crate::harness::get;
+use crate::retry;
 
 /// The last removal is committed with the vote of a member that is then gone permanently. The remaining member must not
 /// forget it.
@@ -19,10 +18,7 @@ async fn the_last_member_survives_a_kill_right_after_the_removal() {
     let mut cluster = ClusterClient::new(three.channel(leader));
     for other in three.others(leader) {
         let id = three.status(other).await.unwrap().header.unwrap().member_id;
-        let due = Instant::now() + TIMEOUT;
-        while let Err(error) = cluster.member_remove(MemberRemoveRequest { id }).await {
-            assert!(Instant::now() < due, "{error}");
-        }
+        retry(async || cluster.member_remove(MemberRemoveRequest { id }).await).await;
     }
     for removed in three.others(leader) {
         three[removed].ended().await.unwrap();

@@ -7,7 +7,7 @@ use tonic::transport::Endpoint;
 
 use super::start_three;
 use crate::harness::put;
-use crate::processes::{kv, stentor};
+use crate::{kv, stentor};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_serves_whatever_strangers_say() {

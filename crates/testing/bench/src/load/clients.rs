@@ -281,22 +281,22 @@ impl Run {
     async fn turn(&self, call: &Call, turn: Turn) -> Result<()> {
         let Work { request, check, .. } = &self.load.work;
         for attempt in 1..=ATTEMPTS {
-            let answer = match call.scan(request(turn)).await {
+            let response = match call.scan(request(turn)).await {
                 Err(error) if error.downcast_ref::<Refused>().is_some_and(Refused::is_busy) => {
                     self.done.borrow_mut().refused += 1;
                     break;
                 }
-                answer => answer?,
+                response => response?,
             };
             let end = now();
-            let check = check(turn, &answer);
+            let check = check(turn, &response);
             if check != Check::Conflict || attempt == ATTEMPTS {
                 let mut done = self.done.borrow_mut();
                 done.latency.record(turn.start, end);
                 done.calls += 1;
                 done.wrong += u64::from(check != Check::Right);
-                done.pairs += answer.pairs;
-                done.revision = done.revision.max(answer.revision);
+                done.pairs += response.pairs;
+                done.revision = done.revision.max(response.revision);
                 break;
             }
         }

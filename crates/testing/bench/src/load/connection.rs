@@ -22,7 +22,7 @@ use tokio::task::spawn_local;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 
-use super::scan::{Answer, Frames};
+use super::scan::{Frames, UnaryResponse};
 
 /// Address of a server, and how to connect to it.
 #[derive(Clone)]
@@ -176,15 +176,15 @@ impl Call {
     }
 
     /// Sends an encoded request and scans the response.
-    pub(crate) async fn scan(&self, request: Bytes) -> Result<Answer> {
-        let Requests::Json(requests) = &self.requests else { return self.unary(request, Answer::read).await };
+    pub(crate) async fn scan(&self, request: Bytes) -> Result<UnaryResponse> {
+        let Requests::Json(requests) = &self.requests else { return self.unary(request, UnaryResponse::read).await };
         let mut requests = requests.lock().await;
         requests.ready().await?;
         let (head, body) = requests.send_request(self.request(Full::new(request))).await?.into_parts();
         let body = body.collect().await?.to_bytes();
         ensure!(head.status == StatusCode::OK, "HTTP status {}: {}", head.status, String::from_utf8_lossy(&body));
         let response: JsonResponse = serde_json::from_slice(&body)?;
-        Ok(Answer { revision: response.header.revision.parse()?, ..Answer::default() })
+        Ok(UnaryResponse { revision: response.header.revision.parse()?, ..UnaryResponse::default() })
     }
 
     /// Sends a request and decodes the response. The response `()` ignores all fields.

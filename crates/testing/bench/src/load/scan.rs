@@ -189,7 +189,7 @@ impl Event {
 
 /// The response to a put, a range or a transaction. Their fields differ in number or wire type.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Answer {
+pub(crate) struct UnaryResponse {
     /// Revision in the header.
     pub(crate) revision: i64,
     /// Number of key-value pairs in a range.
@@ -202,20 +202,20 @@ pub(crate) struct Answer {
     pub(crate) found: i64,
 }
 
-impl Answer {
-    pub(crate) fn read(mut message: &[u8]) -> Result<Answer> {
-        let mut answer = Answer::default();
+impl UnaryResponse {
+    pub(crate) fn read(mut message: &[u8]) -> Result<UnaryResponse> {
+        let mut response = UnaryResponse::default();
         while let Some(found) = field(&mut message)? {
             match found {
-                (1, Bytes(header)) => answer.revision = number_at(header, &[3])?,
-                (2, Bytes(_)) => answer.pairs += 1,
-                (2, Number(succeeded)) => answer.succeeded = succeeded == 1,
-                (3, Bytes(operation)) => answer.found = number_at(operation, &[1, 2, 3])?,
-                (4, Number(count)) => answer.count = count.cast_unsigned(),
+                (1, Bytes(header)) => response.revision = number_at(header, &[3])?,
+                (2, Bytes(_)) => response.pairs += 1,
+                (2, Number(succeeded)) => response.succeeded = succeeded == 1,
+                (3, Bytes(operation)) => response.found = number_at(operation, &[1, 2, 3])?,
+                (4, Number(count)) => response.count = count.cast_unsigned(),
                 _ => {}
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 

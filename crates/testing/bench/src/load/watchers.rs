@@ -28,7 +28,7 @@ use super::scan::{Frames, LastEvents, Response};
 /// Size in bytes of the pieces in which create requests are sent.
 const PIECE_BYTES: usize = 60_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// A progress request without a response for this time counts as unanswered.
+/// A progress request without a response for this time counts as lost.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) fn watch_key(key: Bytes) -> WatchCreateRequest {
@@ -126,7 +126,7 @@ struct StreamState {
     canceled: RefCell<BTreeSet<i64>>,
     /// Id of the first watcher. kine numbers the watchers of all its streams together.
     first_id: Cell<i64>,
-    /// Send times of unanswered progress requests.
+    /// Send times of pending progress requests.
     progress_requests: RefCell<Vec<u64>>,
     /// Maximum events per second to read.
     pace: Cell<Option<f64>>,
@@ -244,7 +244,7 @@ impl Streams {
     }
 
     /// Waits some seconds for the responses to all progress requests. Returns the number of missing ones.
-    pub(crate) async fn unanswered(&self) -> u64 {
+    pub(crate) async fn lost_progress_requests(&self) -> u64 {
         let count = || self.streams.iter().map(|stream| stream.state.progress_requests.borrow().len() as u64).sum();
         let start = Instant::now();
         while count() > 0 && start.elapsed() < PROGRESS_TIMEOUT {

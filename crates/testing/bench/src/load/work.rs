@@ -12,7 +12,7 @@ use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnReques
 
 use super::connection::framed;
 use super::keys::{Keys, pseudo_random, shuffled};
-use super::scan::Answer;
+use super::scan::UnaryResponse;
 
 /// Bytes of a value, unless a row chooses another size.
 pub(crate) const VALUE_SIZE: usize = 256;
@@ -61,7 +61,7 @@ impl From<bool> for Check {
     }
 }
 
-type Checker = dyn Fn(Turn, &Answer) -> Check + Send + Sync;
+type Checker = dyn Fn(Turn, &UnaryResponse) -> Check + Send + Sync;
 
 /// A kind of call.
 #[derive(Clone)]
@@ -77,11 +77,14 @@ impl Work {
     /// Calls a gRPC method. Every response with a revision is right.
     pub(crate) fn new<M: Message>(method: &'static str, request: impl Fn(Turn) -> M + Send + Sync + 'static) -> Work {
         let request = Arc::new(move |turn| framed(&request(turn)));
-        Work { method, token: None, request, check: Arc::new(|_, answer| (answer.revision > 0).into()) }
+        Work { method, token: None, request, check: Arc::new(|_, response| (response.revision > 0).into()) }
     }
 
-    pub(crate) fn checked<C: Into<Check>>(self, check: impl Fn(Turn, &Answer) -> C + Send + Sync + 'static) -> Work {
-        Work { check: Arc::new(move |turn, answer| check(turn, answer).into()), ..self }
+    pub(crate) fn checked<C: Into<Check>>(
+        self,
+        check: impl Fn(Turn, &UnaryResponse) -> C + Send + Sync + 'static,
+    ) -> Work {
+        Work { check: Arc::new(move |turn, response| check(turn, response).into()), ..self }
     }
 
     pub(crate) fn with_token(&self, token: HeaderValue) -> Work {
@@ -105,7 +108,7 @@ impl Work {
 
     fn puts_in_order(keys: Keys, value_size: usize, order: impl Fn(u64) -> u64 + Send + Sync + 'static) -> Work {
         Work::new("KV/Put", move |turn| put(keys.get(order(turn.number)), value_size, turn))
-            .checked(|_, answer| answer.revision > 1)
+            .checked(|_, response| response.revision > 1)
     }
 
     /// Puts random keys through the JSON gateway.
@@ -134,7 +137,7 @@ impl Work {
             let success = (first..keys.count().min(first + PUTS_PER_FILL)).map(put).collect();
             TxnRequest { success, ..Default::default() }
         };
-        Work::new("KV/Txn", request).checked(|_, answer| answer.succeeded)
+        Work::new("KV/Txn", request).checked(|_, response| response.succeeded)
     }
 
     /// Reads ranges. `range` returns the request of a turn, and `count` how many keys it must find, if that is known.
@@ -142,13 +145,13 @@ impl Work {
         range: impl Fn(Turn) -> RangeRequest + Clone + Send + Sync + 'static,
         count: impl Fn(Turn) -> Option<u64> + Send + Sync + 'static,
     ) -> Work {
-        Work::new("KV/Range", range.clone()).checked(move |turn, answer| {
+        Work::new("KV/Range", range.clone()).checked(move |turn, response| {
             let pairs = match range(turn) {
                 RangeRequest { count_only: true, .. } => 0,
-                RangeRequest { limit: 0, .. } => answer.count,
-                RangeRequest { limit, .. } => answer.count.min(limit.cast_unsigned()),
+                RangeRequest { limit: 0, .. } => response.count,
+                RangeRequest { limit, .. } => response.count.min(limit.cast_unsigned()),
             };
-            answer.revision > 0 && answer.pairs == pairs && count(turn).is_none_or(|count| count == answer.count)
+            response.revision > 0 && response.pairs == pairs && count(turn).is_none_or(|count| count == response.count)
         })
     }
 
@@ -157,7 +160,7 @@ impl Work {
         let keys = keys.clone();
         let key = move |turn: Turn| keys.get(pseudo_random(turn.number));
         Work::new("KV/Range", move |turn| RangeRequest { key: key(turn), ..Default::default() })
-            .checked(|_, answer| (answer.pairs, answer.count) == (1, 1))
+            .checked(|_, response| (response.pairs, response.count) == (1, 1))
     }
 
     /// Reads pages of 1,000 keys that start at random keys.
@@ -216,7 +219,9 @@ mod tests {
             (Work::range(keys().all(), 1_050), 1_050, 1_050),
             (Work::range(RangeRequest { count_only: true, ..keys().all() }, 1_050), 0, 1_050),
         ] {
-            let check = |pairs, count| (work.check)(TURN, &Answer { revision: 7, pairs, count, ..Answer::default() });
+            let check = |pairs, count| {
+                (work.check)(TURN, &UnaryResponse { revision: 7, pairs, count, ..UnaryResponse::default() })
+            };
             assert_eq!(check(pairs, count), Check::Right);
             assert_eq!([check(pairs + 1, count), check(pairs, count - 1)], [Check::Wrong; 2]);
         }

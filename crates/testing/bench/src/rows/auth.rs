@@ -44,6 +44,6 @@ pub(super) async fn logins(target: &Target, size: Size) -> Result<Figures> {
     figures.push("logins per second", Unit::PerSecond, logins.rate());
     figures.push("puts refused", Unit::Count, with.refused as f64);
     figures.usage(&used);
-    figures.answers(&logins);
+    figures.responses(&logins);
     Ok(figures)
 }

@@ -37,7 +37,7 @@ async fn measure(target: &Target, size: Size, call: &str, clients: Clients, work
         figures.push("keys per second", Unit::PerSecond, done.pairs as f64 / done.elapsed.as_secs_f64());
     }
     figures.usage(&used);
-    figures.answers(&done);
+    figures.responses(&done);
     Ok(figures)
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn swaps(clients: &Clients, prefix: &str, count: u64) -> Result
     let keys = objects.keys.clone();
     let written = Arc::clone(&objects);
     let work = Work::new("KV/Txn", move |turn| objects.write(turn.number, turn.start))
-        .checked(move |turn, answer| written.written(turn.number, answer));
+        .checked(move |turn, response| written.written(turn.number, response));
     clients.run(&work, Until::Count(count)).await?;
     Ok((work, keys))
 }

@@ -13,7 +13,7 @@ use crate::target::Target;
 pub(super) const RATE: &str = "puts per second with a p99 under 250 ms";
 const P99_MICROS: f64 = 250_000.0;
 
-/// Searches for the highest offered rate of puts at which their answers, and their events for all `watchers`, are on time.
+/// Searches for the highest offered rate of puts at which their responses, and their events for all `watchers`, are on time.
 pub(super) async fn puts(target: &Target, size: Size, watchers: usize) -> Result<Figures> {
     let watchers = size.or_tiny(watchers, watchers / 500);
     if size != Size::Tiny && watchers > 0 {

@@ -150,19 +150,19 @@ pub(super) async fn progress(target: &Target, size: Size) -> Result<Figures> {
         };
         let (done, sent) = writers.during(requests).await?;
         // The last responses arrive after writing has stopped, at the latest.
-        let unanswered = streams.unanswered().await;
+        let lost = streams.lost_progress_requests().await;
         let rounds = done.calls / keys.count();
         let rest = done.calls % keys.count();
         streams.expect(rounds * clients as u64 + rest.min(clients as u64)).await?;
-        Ok((done, sent, unanswered))
+        Ok((done, sent, lost))
     };
-    let ((done, sent, unanswered), used) = target.measure(load).await?;
+    let ((done, sent, lost), used) = target.measure(load).await?;
     let mut figures = Figures::default();
     figures.latency("progress", &streams.seen().progress);
     figures.puts(&done);
     figures.latency("event", &streams.seen().latency);
     figures.push("progress asked", Unit::Count, sent as f64);
-    figures.exactly("progress not answered", unanswered, 0);
+    figures.exactly("progress requests lost", lost, 0);
     figures.usage(&used);
     figures.delivery(streams.seen().events);
     Ok(figures)

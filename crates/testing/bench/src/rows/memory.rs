@@ -232,6 +232,6 @@ pub(super) async fn concurrent_lists(target: &Target, size: Size) -> Result<Figu
     figures.push("all lists took", Unit::Micros, used.elapsed.as_secs_f64() * 1e6);
     figures.usage(&used);
     let least = keys.count() as usize * (keys.get(0).len() + VALUE_SIZE);
-    figures.exactly("wrong answers", sizes.iter().filter(|size| **size < least).count() as u64, 0);
+    figures.exactly("wrong responses", sizes.iter().filter(|size| **size < least).count() as u64, 0);
     Ok(figures)
 }

@@ -1,4 +1,5 @@
-//! The benchmarks. Each one is called a row: [`table`] lists them with their goals.
+//! The benchmarks. Most are called rows, and [`table`] lists them with their goals. The others are the cells of the
+//! [`sweep`], and the run on a [`large`] store.
 
 mod auth;
 mod calls;
@@ -7,13 +8,14 @@ mod cluster;
 mod compacted;
 mod disturbance;
 mod events;
-pub(crate) mod kubernetes;
+mod kubernetes;
 pub(crate) mod large;
 mod memory;
 mod postgres;
 mod relay;
 mod replay;
 mod resume;
+pub(crate) mod sweep;
 mod table;
 
 use std::pin::Pin;
@@ -21,6 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use crate::driver::{Benchmark, Outcome};
 use crate::figures::Figures;
 use crate::goals::Goal;
 use crate::load::clients::{Clients, Done, Pace, Until, Writers};
@@ -28,6 +31,8 @@ use crate::load::connection::Protocol;
 use crate::load::keys::Keys;
 use crate::load::watchers::Streams;
 use crate::load::work::{PUTS_PER_FILL, VALUE_SIZE, Work};
+use crate::report::{Table, cells};
+use crate::size::Size;
 use crate::target::{Setup, Target, Used};
 
 pub(crate) use table::ROWS;
@@ -42,14 +47,12 @@ pub(crate) struct Row {
     /// Describes the load at full size.
     pub(crate) load: &'static str,
     measure: Measure,
-    pub(crate) goals: &'static [Goal],
+    goals: &'static [Goal],
     pub(crate) setup: Setup,
     /// Whether the suite `quick` includes it.
     pub(crate) is_quick: bool,
-    /// Whether it is also measured on the peer.
-    pub(crate) has_peer: bool,
-    /// Whether a faster server gets more work, unless the rate is [fixed](Target::offered).
-    pub(crate) is_closed_loop: bool,
+    has_peer: bool,
+    is_closed_loop: bool,
 }
 
 impl Row {
@@ -58,11 +61,29 @@ impl Row {
     }
 
     /// Returns the name of the program that the goals refer to.
-    pub(crate) fn peer_name(&self) -> &'static str {
+    fn peer_name(&self) -> &'static str {
         if self.setup == Setup::Postgres { "kine" } else { "etcd" }
     }
+}
 
-    pub(crate) async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {
+impl Benchmark for Row {
+    fn name(&self) -> &str {
+        self.name
+    }
+
+    fn setup(&self) -> Setup {
+        self.setup
+    }
+
+    fn has_peer(&self) -> bool {
+        self.has_peer
+    }
+
+    fn is_closed_loop(&self) -> bool {
+        self.is_closed_loop
+    }
+
+    async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {
         let limit = Duration::from_secs(60 * size.pick(2, 4, 70));
         let figures = tokio::time::timeout(limit, (self.measure)(target, size)).await;
         let mut figures = figures.with_context(|| format!("not finished after {limit:?}"))??;
@@ -74,54 +95,23 @@ impl Row {
     }
 }
 
-/// Size of a run.
-#[derive(Clone, Copy, PartialEq, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
-pub(crate) enum Size {
-    /// Shows only that a row works; timings are meaningless.
-    Tiny,
-    /// Some seconds.
-    Quick,
-    /// The size to which the goals apply.
-    Full,
-}
-
-impl Size {
-    fn pick<T>(self, tiny: T, quick: T, full: T) -> T {
-        match self {
-            Size::Tiny => tiny,
-            Size::Quick => quick,
-            Size::Full => full,
+/// Lists the goals of some rows, and whether they are reached.
+pub(crate) fn goals(outcomes: &[Outcome], size: Size) -> Result<Table> {
+    let mut table = Table::new(&["row", "figure", "server", "peer", "ratio", "goal", ""]);
+    for outcome in outcomes {
+        let row = Row::named(&outcome.row)?;
+        for goal in row.goals {
+            let status = match goal.is_reached(&outcome.server, &outcome.peer) {
+                Some(true) => "reached",
+                Some(false) if size == Size::Full => "missed",
+                Some(false) => "not at this size",
+                None => "not measured",
+            };
+            let goal_cells = [goal.1.describe(row.peer_name()), status.to_owned()];
+            table.0.push([&[outcome.row.clone()][..], &cells(outcome, goal.0), &goal_cells].concat());
         }
     }
-
-    /// Returns a value that is smaller only in tests.
-    fn or_tiny<T>(self, usual: T, tiny: T) -> T {
-        if self == Size::Tiny { tiny } else { usual }
-    }
-
-    /// Duration of a measured phase.
-    fn phase(self) -> Duration {
-        Duration::from_millis(self.pick(100, 800, 5_000))
-    }
-
-    /// Like [`Size::phase`], for rows that need more seconds at full size.
-    fn long_phase(self, seconds: u64) -> Duration {
-        if self == Size::Full { Duration::from_secs(seconds) } else { self.phase() }
-    }
-
-    fn warm_up(self) -> Duration {
-        Duration::from_millis(self.or_tiny(500, 20))
-    }
-
-    /// Required idle time after loading data. Stentor checks every two seconds whether to flush.
-    fn rest(self) -> Duration {
-        Duration::from_millis(self.pick(10, 200, 2_500))
-    }
-
-    /// Time for memory to settle: allocators return free memory after some seconds.
-    fn settle(self) -> Duration {
-        Duration::from_millis(self.pick(50, 1_500, 12_000))
-    }
+    Ok(table)
 }
 
 /// Returns the pace of the load that yields the figure `rate`.

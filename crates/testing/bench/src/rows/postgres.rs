@@ -36,7 +36,7 @@ pub(super) async fn swap(target: &mut Target, size: Size, members: usize) -> Res
     figures.latency("swap", &done.latency);
     figures.push(CONNECTIONS, Unit::Count, target.database()?.connections()?);
     figures.usage(&used);
-    figures.answers(&done);
+    figures.responses(&done);
     Ok(figures)
 }
 

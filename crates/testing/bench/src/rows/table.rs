@@ -2,12 +2,11 @@
 
 use super::{
     Measure, Row, auth, calls, capacity, cluster, compacted, disturbance, events, kubernetes, memory, postgres, relay,
-    replay, resume,
+    replay, resume, sweep,
 };
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
 use crate::load::watchers::Distinct;
-use crate::sweep;
 use crate::target::Setup;
 
 const PER_PUT: &str = "server CPU per put";

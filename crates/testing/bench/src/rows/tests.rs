@@ -7,10 +7,10 @@ use std::sync::Mutex;
 use stentor_harness::programs;
 
 use super::*;
-use crate::compare::Servers;
+use crate::driver::{Driver, Peer, Subject};
 use crate::load::block_on;
 use crate::load::connection::Endpoint;
-use crate::{page, report};
+use crate::page;
 
 fn stentor() -> std::path::PathBuf {
     programs::stentor().to_owned()
@@ -27,7 +27,7 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
         assert!(figures.get(figure).is_some(), "{name} has no {figure}");
     }
     assert!(
-        figures.get("answers") != Some(0.0) && figures.0.iter().all(|f| f.value.is_finite()),
+        figures.get("responses") != Some(0.0) && figures.0.iter().all(|f| f.value.is_finite()),
         "{name}: {figures:?}"
     );
     let names: BTreeSet<_> = figures.0.iter().map(|figure| &figure.name).collect();
@@ -82,15 +82,17 @@ fn rows_run_on_etcd() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
-fn comparisons_have_both_sides_and_judge_every_goal() {
-    let servers = Servers { server: Some(stentor()), peer: Some(stentor()), kine: None, endpoint: None, pid: None };
-    let compare = async { Ok(servers.compare(Row::named("fanout-key")?, Size::Tiny, 2).await) };
+fn comparisons_have_both_sides_and_evaluate_every_goal() {
+    let subject = Subject { server: Some(stentor()), ..Subject::default() };
+    let mut driver = Driver::new(subject, Peer { peer: Some(stentor()), kine: None }, Size::Tiny).unwrap();
+    driver.rounds = 2;
+    let compare = async { Ok(driver.measure(Row::named("fanout-key")?).await) };
     let outcome = block_on(compare).unwrap();
     assert_eq!(outcome.failures, [""; 0]);
     assert!(outcome.peer.find(events::CPU).unwrap().spread.is_some());
     let [full, equal] = ["puts per second", "puts per second, at equal rates"].map(|name| outcome.peer.get(name));
     assert!(full.is_some() && equal.is_some() && outcome.peer.get("event p50, at full load").is_some());
-    let goals = report::goals(&[outcome], Size::Full).unwrap().aligned();
+    let goals = super::goals(&[outcome], Size::Full).unwrap().aligned();
     assert!(goals.contains(events::CPU) && !goals.contains("not measured"), "{goals}");
 }
 

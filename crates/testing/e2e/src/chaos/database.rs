@@ -1,17 +1,17 @@
 //! PostgreSQL with a synchronous standby, the links of the members to it, and its faults.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use stentor_checks::history::ClientRequest;
+use parking_lot::Mutex;
 use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::{Postgres, create_journal};
 use tokio::time::{Instant, sleep};
 
 use super::load::Shared;
-use super::testbed::{MEMBERS, POLL_INTERVAL, TIMEOUT};
+use super::testbed::{MEMBERS, POLL_INTERVAL};
 
 /// The standby reconnects soon after a restart of the primary.
 const SETTINGS: [&str; 1] = ["wal_retrieve_retry_interval = 100ms"];
@@ -117,7 +117,7 @@ impl Database {
 
     /// Copies the logs of both servers to a directory, if possible.
     pub(super) fn keep_logs(&self, directory: &Path) {
-        let mut postgres = self.postgres.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut postgres = self.postgres.lock();
         let _ = std::fs::write(directory.join("primary.log"), postgres.primary().log());
         let _ = std::fs::write(directory.join("standby.log"), postgres.standby().log());
     }
@@ -125,7 +125,7 @@ impl Database {
     /// Runs blocking work on another thread, so that the load continues.
     async fn with<T: Send + 'static>(&self, work: fn(&mut Postgres) -> Result<T>) -> Result<T> {
         let postgres = self.postgres.clone();
-        tokio::task::spawn_blocking(move || work(&mut postgres.lock().unwrap_or_else(PoisonError::into_inner))).await?
+        tokio::task::spawn_blocking(move || work(&mut postgres.lock())).await?
     }
 
     /// Injects a fault for some time. Afterwards, there is a primary with a synchronous standby again.
@@ -143,9 +143,9 @@ impl Database {
                 self.with(|postgres| postgres.primary().restart()).await
             }
             DatabaseFault::Pause => {
-                self.postgres.lock().unwrap_or_else(PoisonError::into_inner).primary().pause();
+                self.postgres.lock().primary().pause();
                 sleep(lasts).await;
-                self.postgres.lock().unwrap_or_else(PoisonError::into_inner).primary().resume();
+                self.postgres.lock().primary().resume();
                 Ok(())
             }
             DatabaseFault::LoseStandby => {
@@ -189,12 +189,7 @@ impl Database {
         // Without a standby, the new primary has to commit alone. It has one again before the next fault.
         self.with(|postgres| postgres.promote().and_then(|()| postgres.set_synchronous(false))).await?;
         former.set(Mode::Down);
-        let put = |value| ClientRequest::Put { key: "/deposed".to_owned(), value, lease: 0 };
-        let deadline = Instant::now() + TIMEOUT;
-        while let Err(error) = load.operate(&load.members[member], "after the failover", put).await {
-            ensure!(Instant::now() < deadline, "m{member} hasn't written to the new primary for {TIMEOUT:?}: {error}");
-            sleep(POLL_INTERVAL).await;
-        }
+        load.put_until_acknowledged(member, "/deposed").await.context("the new primary")?;
         sleep(lasts).await;
         self.with(Postgres::rebuild_standby).await?;
         self.heal(member);

@@ -2,19 +2,19 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::{Context, Result, ensure};
-use stentor_checks::history::{Checked, Keys, Pairs};
+use anyhow::{Context, Error, Result, ensure};
+use stentor_checks::history::{Checked, Pairs};
+use stentor_checks::keys::Keys;
 use stentor_checks::log::Log;
-use stentor_checks::perform::{pairs, range};
 use stentor_checks::workload::ROOT;
 use stentor_harness::cluster::Cluster as _;
-use stentor_proto::etcdserverpb::{HashKvRequest, RangeRequest};
+use stentor_proto::etcdserverpb::HashKvRequest;
 
 use super::load::{Load, Shared};
-use super::testbed::{TIMEOUT, Testbed};
-use super::watches;
+use super::testbed::Testbed;
 use crate::client::Client;
-use crate::crash::Report;
+use crate::report::Report;
+use crate::watch;
 
 /// Returns the counters of the load.
 pub(super) fn load_effects(shared: &Shared) -> Vec<(&'static str, u64)> {
@@ -22,7 +22,7 @@ pub(super) fn load_effects(shared: &Shared) -> Vec<(&'static str, u64)> {
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     vec![
         ("acknowledged writes", count(&reached.writes)),
-        ("calls without a response", count(&reached.unanswered)),
+        ("calls without a response", count(&reached.failed_calls)),
         ("linearizable reads", count(&reached.reads)),
         ("serializable reads", count(&reached.serializable_reads)),
         ("transactions refused", count(&reached.refused_txns)),
@@ -82,7 +82,7 @@ pub(super) async fn check(testbed: &Testbed, load: Load, mut report: Report) -> 
 pub(super) fn check_observations(shared: &Shared, report: &mut Report) -> Result<()> {
     let state = shared.lock();
     for record in &state.records {
-        record.check(&state.log).context("a watch")?;
+        record.ledger.check(&state.log, !record.is_dropped).map_err(Error::msg).context("a watch")?;
     }
     let Checked { wrong, expiries } = state.history.check(&state.log);
     ensure!(wrong.is_empty(), "the responses to clients are not linearizable:\n{}", wrong.join("\n"));
@@ -91,61 +91,38 @@ pub(super) fn check_observations(shared: &Shared, report: &mut Report) -> Result
     report.add("operations", state.history.operations.len());
     report.add("revisions", usize::try_from(state.log.revision)?);
     report.add("watches", state.records.len());
-    report.add("events received by watches", state.records.iter().map(watches::Record::events).sum());
+    report.add("events received by watches", state.records.iter().map(|record| record.ledger.events()).sum());
     Ok(())
 }
 
 /// Compares the keys and the history of a server with the published history.
 pub(super) async fn check_content(shared: &Shared, client: &Client, report: &mut Report) -> Result<()> {
-    let held = read(client).await?;
+    let (revision, pairs) = client.read(&Keys::Prefix(ROOT.to_owned()), 0).await?;
     let begin = {
         let log = &shared.lock().log;
-        compare_with_log(&held, log)?;
+        compare_with_log(revision, &pairs, log)?;
         log.compacted().max(log.base)
     };
-    report.add("events replayed at the end", watches::replay(shared, client, begin + 1, TIMEOUT).await?);
+    let replay = watch::replay(client, begin + 1, revision).await?;
+    ensure!(replay.live().count() == 1, "the replay of history was cancelled");
+    replay.check(&shared.lock().log, true).map_err(Error::msg).context("the replay of history")?;
+    report.add("events replayed at the end", replay.events());
     Ok(())
 }
 
-/// Returns a member's revision and pairs. The reads are serializable, so that no other member is involved.
-async fn read(client: &Client) -> Result<(i64, Pairs)> {
-    let (key, range_end) = range(Keys::Prefix(ROOT.to_owned()));
-    let request = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
-    let response = client.kv.clone().range(request).await?.into_inner();
-    Ok((response.header.context("no header")?.revision, pairs(&response.kvs)?))
-}
-
-/// Returns whether a member's data equals the published log.
-fn compare_with_log((revision, held): &(i64, Pairs), log: &Log) -> Result<()> {
-    ensure!(*revision == log.revision, "the member is at revision {revision}, but {} was published", log.revision);
-    let keys = held.keys().chain(log.pairs().keys());
-    for key in keys {
-        let found = held.get(key);
-        let due = log.pairs().get(key);
-        ensure!(found == due, "{key} is {found:?}, but according to the history it is {due:?}");
-    }
-    Ok(())
+/// Checks that a server with these pairs at this revision has exactly what was published.
+fn compare_with_log(revision: i64, pairs: &Pairs, log: &Log) -> Result<()> {
+    ensure!(revision == log.revision, "the server is at revision {revision}, but {} was published", log.revision);
+    log.check_pairs(revision, pairs).map_err(Error::msg)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use stentor_checks::log::{Pair, Published};
-
     use super::*;
 
     #[test]
-    fn members_with_different_data_are_detected() {
-        let pair = |value: &str| Pair { value: value.to_owned().into(), created: 2, modified: 2, version: 1, lease: 0 };
-        let mut log = Log::new();
-        let change = Published { revision: 2, key: "a".to_owned(), after: Some(pair("1.")) };
-        log.publish(2, &[change], Duration::ZERO).unwrap();
-        let held = |pairs: &[(&str, Pair)]| pairs.iter().map(|(key, pair)| ((*key).to_owned(), pair.clone())).collect();
-        compare_with_log(&(2, held(&[("a", pair("1."))])), &log).unwrap();
-        assert!(compare_with_log(&(1, held(&[("a", pair("1."))])), &log).is_err(), "behind");
-        assert!(compare_with_log(&(2, held(&[])), &log).is_err(), "lost");
-        assert!(compare_with_log(&(2, held(&[("a", pair("2."))])), &log).is_err(), "another value");
-        assert!(compare_with_log(&(2, held(&[("a", pair("1.")), ("b", pair("1."))])), &log).is_err(), "additional key");
+    fn members_that_are_behind_are_detected() {
+        compare_with_log(2, &Pairs::new(), &Log::after(2)).unwrap();
+        assert!(compare_with_log(1, &Pairs::new(), &Log::after(2)).is_err());
     }
 }

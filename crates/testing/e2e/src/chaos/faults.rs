@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rand::Rng;
 use rand::rngs::StdRng;
-use stentor_checks::history::ClientRequest;
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::Signal;
@@ -13,12 +12,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::database::DatabaseFault;
 use super::load::Load;
-use super::testbed::{MEMBERS, TIMEOUT, Testbed};
+use super::testbed::{MEMBERS, POLL_INTERVAL, TIMEOUT, Testbed, until};
 
 /// Delay of each packet on a slow link.
 const SLOW_LINK: Mode = Mode::Slow(Duration::from_millis(40));
-/// Polling interval.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of writes attempted on a member with a full disk.
 const WRITES_TO_FULL_DISK: usize = 3;
 /// Time within which the others must write again after a member on PostgreSQL is lost.
@@ -153,18 +150,6 @@ impl Fault {
             Fault::Database(fault) => fault.name(),
         }
     }
-
-    /// Returns whether the fault affects messages between members.
-    fn affects_links(self) -> bool {
-        matches!(
-            self,
-            Fault::DisconnectPair
-                | Fault::DropOutgoing(_)
-                | Fault::DropIncoming(_)
-                | Fault::Isolate(_)
-                | Fault::DisconnectAll
-        )
-    }
 }
 
 /// Injects a fault for some time, then ends it.
@@ -214,8 +199,8 @@ pub(super) async fn inject(
         }
         Fault::CutAnywhere => {
             let database = testbed.database()?;
-            let until = Instant::now() + lasts;
-            while Instant::now() < until {
+            let end = Instant::now() + lasts;
+            while Instant::now() < end {
                 let link = database.link(rng.random_range(0..MEMBERS)).await?;
                 match rng.random_ratio(1, 4) {
                     true => link.sever("", rng.random_range(1..200)),
@@ -242,12 +227,9 @@ pub(super) async fn inject(
                 network.link(from, to).set(mode);
             }
             sleep(lasts).await;
-            // These faults involve the leader, so they must have an effect.
-            let deadline = Instant::now() + TIMEOUT;
-            while fault.affects_links() && network.disruptions() == before {
-                ensure!(Instant::now() < deadline, "the fault has affected no message for {TIMEOUT:?}");
-                sleep(RETRY_INTERVAL).await;
-            }
+            // The faults other than `OneWay` must have an effect.
+            let is_done = async || matches!(fault, Fault::OneWay(_)) || network.disruptions() > before;
+            until("the fault to affect a message", is_done).await?;
             network.heal();
         }
     }
@@ -255,35 +237,23 @@ pub(super) async fn inject(
 }
 
 async fn until_cut(link: &Proxy) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    while link.will_cut() {
-        ensure!(Instant::now() < deadline, "the member hasn't used the database for {TIMEOUT:?}");
-        sleep(RETRY_INTERVAL).await;
-    }
-    Ok(())
+    until("the member to use the database", async || !link.will_cut()).await
 }
 
 /// Kills a member whose append lacks its last bytes. Each of the others must soon write again.
 async fn vanish(testbed: &mut Testbed, load: &Load, target: usize, lost_bytes: usize) -> Result<()> {
     const KEY: &str = "/vanished";
-    let write = async |member: usize| {
-        let put = |value| ClientRequest::Put { key: KEY.to_owned(), value, lease: 0 };
-        while load.shared.operate(&load.shared.members[member], "around a loss", put).await.is_err() {
-            sleep(RETRY_INTERVAL).await;
-        }
-    };
+    let write = |member| load.shared.put_until_acknowledged(member, KEY);
     let link = testbed.database()?.link(target).await?;
     link.sever(KEY, lost_bytes);
     tokio::select! {
         cut = until_cut(link) => cut?,
-        () = async { loop { write(target).await } } => {}
+        error = async { loop { if let Err(error) = write(target).await { break error } } } => return Err(error),
     }
     testbed.processes[target].kill();
-    let writes = async { tokio::join!(write((target + 1) % MEMBERS), write((target + 2) % MEMBERS)) };
-    ensure!(
-        timeout(RESUME_TIME, writes).await.is_ok(),
-        "writes haven't resumed {RESUME_TIME:?} after the loss of m{target}"
-    );
+    let writes = async { tokio::try_join!(write((target + 1) % MEMBERS), write((target + 2) % MEMBERS)) };
+    let resumed = timeout(RESUME_TIME, writes).await;
+    resumed.with_context(|| format!("writes haven't resumed {RESUME_TIME:?} after the loss of m{target}"))??;
     testbed.processes.spawn(target)
 }
 
@@ -309,41 +279,24 @@ fn directions(
 /// Fills a disk. The member must report this and acknowledge no writes, while the others continue. Once there is space
 /// again, it must accept writes without a restart.
 async fn fill_disk(testbed: &mut Testbed, load: &Load, target: usize) -> Result<()> {
-    let put = |value| ClientRequest::Put { key: "/full".to_owned(), value, lease: 0 };
+    const KEY: &str = "/full";
     let reports_before = testbed.full_disk_reports(target);
     let deadline = Instant::now() + TIMEOUT;
     while testbed.full_disk_reports(target) == reports_before {
         testbed.is_alive(target)?;
         ensure!(Instant::now() < deadline, "the member hasn't reported its full disk for {TIMEOUT:?}");
         testbed.members[target].disk()?.fill()?;
-        sleep(RETRY_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
     for _ in 0..WRITES_TO_FULL_DISK {
         // The member may have freed some space since the last call.
         testbed.members[target].disk()?.fill()?;
-        let response = load.shared.operate(&testbed.members[target].client, "full", put).await;
+        let response = load.shared.put(&testbed.members[target].client, KEY).await;
         ensure!(response.is_err(), "the member has acknowledged a write although its disk is full");
     }
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let other = (target + 1) % MEMBERS;
-        match load.shared.operate(&testbed.members[other].client, "beside full", put).await {
-            Ok(_) => break,
-            Err(error) => {
-                ensure!(Instant::now() < deadline, "the other members have accepted no write for {TIMEOUT:?}: {error}")
-            }
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
+    load.shared.put_until_acknowledged((target + 1) % MEMBERS, KEY).await.context("beside a full disk")?;
     testbed.members[target].disk()?.free()?;
-    let deadline = Instant::now() + TIMEOUT;
-    while let Err(error) = load.shared.operate(&testbed.members[target].client, "after full", put).await {
-        testbed.is_alive(target)?;
-        ensure!(
-            Instant::now() < deadline,
-            "the member still refuses writes {TIMEOUT:?} after its disk has free space: {error}"
-        );
-        sleep(RETRY_INTERVAL).await;
-    }
-    Ok(())
+    let recovered = load.shared.put_until_acknowledged(target, KEY).await;
+    testbed.is_alive(target)?;
+    recovered.context("after its disk has free space")
 }

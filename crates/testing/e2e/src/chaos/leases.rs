@@ -4,16 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use stentor_checks::history::{Answer, ClientRequest, LeaseLife};
+use stentor_checks::history::{ClientRequest, LeaseLife};
+use stentor_checks::perform;
 use stentor_checks::random::Random;
-use stentor_checks::workload::LEASED;
-use stentor_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-};
+use stentor_checks::workload::leased_key;
+use stentor_proto::etcdserverpb::{LeaseLeasesRequest, LeaseTimeToLiveRequest};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::load::{Shared, answer, count};
+use super::load::{Shared, count, in_time};
 use super::testbed::TIMEOUT;
 use crate::client::Client;
 
@@ -35,11 +34,11 @@ pub(super) async fn use_leases(shared: Arc<Shared>, number: u64, mut random: Ran
     Ok(())
 }
 
-/// Holds a lease and returns a violation, if there is one. Skips the check if a call was not answered.
+/// Holds a lease and returns a violation, if there is one. Skips the check if a call got no response.
 async fn hold(shared: &Shared, name: &str, random: &mut Random) -> Result<Option<String>, Status> {
     let (id, ttl) = grant(shared, shared.client(random), random.between(1, 4) as i64).await?;
     for _ in 0..random.between(1, 2) {
-        let key = LEASED[random.below(LEASED.len() as u64) as usize].to_owned();
+        let key = leased_key(random);
         shared.operate(&shared.client(random), name, |value| ClientRequest::Put { key, value, lease: id }).await?;
     }
     for _ in 0..random.below(6) {
@@ -52,28 +51,23 @@ async fn hold(shared: &Shared, name: &str, random: &mut Random) -> Result<Option
         }
     }
     if random.one_in(3) {
-        revoke(shared, name, shared.client(random), id).await?;
+        shared.operate(&shared.client(random), name, |_| ClientRequest::Revoke(id)).await?;
     }
     Ok(None)
 }
 
-async fn grant(shared: &Shared, mut client: Client, ttl: i64) -> Result<(i64, Duration), Status> {
+async fn grant(shared: &Shared, client: Client, ttl: i64) -> Result<(i64, Duration), Status> {
     let renewed_at = shared.now();
-    let granted = answer(client.lease.lease_grant(LeaseGrantRequest { ttl, id: 0 })).await?.into_inner();
+    let granted = in_time(perform::grant(client.channel, ttl)).await?;
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
     shared.lock().history.leases.insert(granted.id, LeaseLife { ttl, renewed_at, lineage: 0 });
     Ok((granted.id, ttl))
 }
 
 /// Renews a lease. If it no longer exists, returns an error, with a violation if it had not expired.
-async fn renew(shared: &Shared, mut client: Client, id: i64) -> Result<Result<(), Option<String>>, Status> {
+async fn renew(shared: &Shared, client: Client, id: i64) -> Result<Result<(), Option<String>>, Status> {
     let renewed_at = shared.now();
-    let renewing = async {
-        let once = tokio_stream::once(LeaseKeepAliveRequest { id });
-        let mut answers = client.lease.lease_keep_alive(once).await?.into_inner();
-        answers.message().await
-    };
-    let renewed = answer(renewing).await?.ok_or_else(|| Status::unavailable("no answer"))?;
+    let renewed = in_time(perform::renew(client.channel, id)).await?;
     let now = shared.now();
     let mut state = shared.lock();
     let Some(life) = state.history.leases.get_mut(&id) else { return Ok(Err(None)) };
@@ -89,14 +83,6 @@ async fn renew(shared: &Shared, mut client: Client, id: i64) -> Result<Result<()
 /// Returns a violation if a lease ended too early.
 fn expired_early(id: i64, life: LeaseLife, now: Duration) -> Option<String> {
     (now < life.renewed_at + life.ttl).then(|| format!("lease {id:x} ended too early, at {now:?}: {life:?}"))
-}
-
-async fn revoke(shared: &Shared, name: &str, mut client: Client, id: i64) -> Result<(), Status> {
-    let at = shared.lock().history.record_request(format!("{name} revokes"), ClientRequest::Revoke(id));
-    let response = answer(client.lease.lease_revoke(LeaseRevokeRequest { id })).await?.into_inner();
-    shared.lock().history.record_response(at, response.header.unwrap_or_default().revision, Answer::Done);
-    count(&shared.reached.revocations);
-    Ok(())
 }
 
 /// Keeps one lease with a key alive, and grants another one if faults prevented renewals for too long.

@@ -1,12 +1,13 @@
 //! Programs that read and write, use leases, compact and watch through all members, until they are stopped.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use stentor_checks::history::{Answer, ClientRequest, History};
+use parking_lot::{Mutex, MutexGuard};
+use stentor_checks::history::{ClientRequest, ClientResponse, History};
 use stentor_checks::log::Log;
 use stentor_checks::perform::perform;
 use stentor_checks::random::Random;
@@ -16,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use super::testbed::TIMEOUT;
+use super::testbed::{POLL_INTERVAL, TIMEOUT};
 use super::watches::{self, Record};
 use super::{leases, members};
 use crate::client::Client;
@@ -24,7 +25,7 @@ use crate::client::Client;
 const PROGRAMS: u64 = 6;
 const LEASE_PROGRAMS: u64 = 3;
 const WATCHES: u64 = 6;
-/// Timeout for answers of a member.
+/// Timeout for responses of a member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum pause between requests of a program in milliseconds. Limits the size of the recorded history by time.
 const MAX_PAUSE_MS: u64 = 25;
@@ -48,7 +49,7 @@ pub(super) struct Shared {
     begun: Instant,
 }
 
-/// Requests and their answers.
+/// Requests and their responses.
 #[derive(Default)]
 pub(super) struct Observations {
     pub(super) log: Log,
@@ -59,7 +60,7 @@ pub(super) struct Observations {
 /// Situations reached by the load.
 #[derive(Default)]
 pub(super) struct Reached {
-    pub(super) unanswered: AtomicU64,
+    pub(super) failed_calls: AtomicU64,
     pub(super) reads: AtomicU64,
     pub(super) serializable_reads: AtomicU64,
     pub(super) writes: AtomicU64,
@@ -70,7 +71,6 @@ pub(super) struct Reached {
     /// Broken streams that were resumed on any member.
     pub(super) resumed: AtomicU64,
     pub(super) progress_notifications: AtomicU64,
-    pub(super) compacted: AtomicU64,
 }
 
 /// Increments a counter.
@@ -149,7 +149,10 @@ impl Load {
             task.await??;
         }
         leases::check_other_leases_expire(&self.shared).await?;
-        let newest = revision_of(&self.shared.clients).await?;
+        let mut newest = 0;
+        for client in &self.shared.clients {
+            newest = newest.max(client.revision().await?);
+        }
         let deadline = Instant::now() + TIMEOUT;
         for watcher in self.watchers {
             while !watcher.is_finished() {
@@ -170,17 +173,9 @@ impl Load {
     }
 }
 
-async fn revision_of(clients: &[Client]) -> Result<i64> {
-    let mut newest = 0;
-    for client in clients {
-        newest = newest.max(crate::crash::store::revision(&mut client.clone()).await?);
-    }
-    Ok(newest)
-}
-
 impl Shared {
     pub(super) fn lock(&self) -> MutexGuard<'_, Observations> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn is_over(&self) -> bool {
@@ -198,7 +193,7 @@ impl Shared {
         self.clients[n].clone()
     }
 
-    /// Executes an operation and records the response if it arrives in time. `request` builds the operation from its
+    /// Executes an operation and records the response if it arrives in time. `build` makes the operation from its
     /// value, which begins with the operation's number.
     pub(super) async fn operate(
         &self,
@@ -214,16 +209,32 @@ impl Shared {
         self.perform(client, at, &request).await
     }
 
+    /// Puts a value through a client.
+    pub(super) async fn put(&self, client: &Client, key: &str) -> Result<(), Status> {
+        self.operate(client, "put", |value| ClientRequest::Put { key: key.to_owned(), value, lease: 0 }).await
+    }
+
+    /// Repeats a put through a member until it is acknowledged, for at most [`TIMEOUT`].
+    pub(super) async fn put_until_acknowledged(&self, member: usize, key: &str) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
+        while let Err(error) = self.put(&self.members[member], key).await {
+            ensure!(Instant::now() < deadline, "m{member} has accepted no write for {TIMEOUT:?}: {error}");
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     async fn perform(&self, client: &Client, at: usize, request: &ClientRequest) -> Result<(), Status> {
-        let answered = answer(perform(client.kv.clone(), request)).await;
-        let (revision, answer) = answered.inspect_err(|_| count(&self.reached.unanswered))?;
-        count(match (request, &answer) {
+        let result = in_time(perform(client.channel.clone(), request)).await;
+        let (revision, response) = result.inspect_err(|_| count(&self.reached.failed_calls))?;
+        count(match (request, &response) {
             (ClientRequest::Read { serializable: true, .. }, _) => &self.reached.serializable_reads,
             (ClientRequest::Read { .. }, _) => &self.reached.reads,
-            (_, Answer::Txn(Err(_))) => &self.reached.refused_txns,
+            (ClientRequest::Revoke(_), _) => &self.reached.revocations,
+            (_, ClientResponse::Txn(Err(_))) => &self.reached.refused_txns,
             _ => &self.reached.writes,
         });
-        self.lock().history.record_response(at, revision, answer);
+        self.lock().history.record_response(at, revision, response);
         Ok(())
     }
 
@@ -248,15 +259,16 @@ impl Shared {
         if missing.is_empty() {
             // The log is complete only now.
             let state = self.lock();
-            missing.extend(state.records.iter().filter_map(|record| record.missing(&state.log)));
+            let running = state.records.iter().filter(|record| !record.is_dropped);
+            missing.extend(running.filter_map(|record| record.ledger.check(&state.log, true).err()));
         }
         missing
     }
 }
 
 /// Returns the result of a call if it arrives in time.
-pub(super) async fn answer<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    timeout(RESPONSE_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")))
+pub(super) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    timeout(RESPONSE_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")))
 }
 
 async fn program(shared: Arc<Shared>, number: u64, mut random: Random) -> Result<()> {
@@ -283,7 +295,7 @@ async fn compact(shared: Arc<Shared>, mut random: Random) {
             let request = CompactionRequest { revision, physical: false };
             // The compaction may take effect later even without a response.
             shared.lock().log.compactions.insert(request.revision);
-            if answer(shared.client(&mut random).kv.compact(request)).await.is_ok() {
+            if in_time(shared.client(&mut random).kv.compact(request)).await.is_ok() {
                 count(&shared.reached.compactions);
             }
         }

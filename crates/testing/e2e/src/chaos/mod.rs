@@ -1,5 +1,5 @@
 //! Runs a cluster of three processes on loopback under load, while members are killed, paused, stopped, disconnected
-//! and left without disk space, as determined by a seed. The checks of the simulation compare all answers and events
+//! and left without disk space, as determined by a seed. The checkers compare all responses and events
 //! with the history published by the members.
 //!
 //! A cluster on PostgreSQL also loses its disks, and its database fails.
@@ -14,7 +14,6 @@ mod members;
 mod parts;
 pub mod relays;
 pub mod soak;
-mod stream;
 mod testbed;
 mod watches;
 
@@ -30,7 +29,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
-use crate::crash::Report;
+use crate::report::Report;
 use faults::{FAULTS, Fault, JOURNAL_FAULTS};
 use parts::{Part, parts};
 use testbed::{Setup, Testbed};

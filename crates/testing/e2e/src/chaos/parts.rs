@@ -1,4 +1,4 @@
-//! Divides a long run into parts. Requests and answers stay in memory until they are checked, so each part has its own
+//! Divides a long run into parts. Requests and responses stay in memory until they are checked, so each part has its own
 //! cluster and history.
 
 /// Maximum duration of a part in seconds; some two million operations.

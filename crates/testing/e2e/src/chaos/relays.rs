@@ -1,5 +1,5 @@
 //! Runs the load through relays of a cluster, while relays and members are killed, links fail, and history is
-//! compacted. All answers and events are compared with the history that the members publish.
+//! compacted. All responses and events are compared with the history that the members publish.
 //!
 //! One relay keeps its copy on disk, a second one copies it in memory, and a third one has only a prefix.
 
@@ -14,20 +14,19 @@ use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::CompactionRequest;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep};
 
-use super::load::{self, Load, Shared, answer};
-use super::testbed::{MEMBERS, POLL_INTERVAL, TIMEOUT, answers};
+use super::load::{self, Load, Shared, in_time};
+use super::testbed::{MEMBERS, TIMEOUT, is_serving, until};
 use super::{MAX_ROUNDS, ending};
 use crate::client::Client;
-use crate::crash::{Report, store};
+use crate::report::Report;
 
 /// Positions of the relays.
 const ON_DISK: usize = 0;
 const SECOND_LEVEL: usize = 1;
 const WITH_PREFIX: usize = 2;
 
-/// Number of revisions that are written during each fault, when most programs wait for answers, and between faults.
+/// Number of revisions that are written during each fault, when most programs wait for responses, and between faults.
 const REVISIONS_PER_FAULT: i64 = 5;
 const REVISIONS_BETWEEN_FAULTS: i64 = 100;
 
@@ -166,7 +165,7 @@ impl Run {
             Fault::CompactPast(n) => {
                 self.relays[n].set_links(Mode::Down);
                 // The relay may still apply changes that it has received, but none beyond this revision.
-                let position = store::revision(&mut shared.members[0].clone()).await? + REVISIONS_PER_FAULT;
+                let position = shared.members[0].revision().await? + REVISIONS_PER_FAULT;
                 until("a compaction", async || {
                     let revision = shared.compactable(0);
                     if revision <= position {
@@ -174,7 +173,7 @@ impl Run {
                     }
                     shared.lock().log.compactions.insert(revision);
                     let request = CompactionRequest { revision, physical: true };
-                    let compacted = answer(shared.members[0].kv.clone().compact(request)).await;
+                    let compacted = in_time(shared.members[0].kv.clone().compact(request)).await;
                     compacted.inspect(|_| load::count(&shared.reached.compactions)).is_ok()
                 })
                 .await?;
@@ -187,14 +186,14 @@ impl Run {
         Ok(())
     }
 
-    /// Waits until the relays have copied everything so far, and all servers answer linearizable reads.
+    /// Waits until the relays have copied everything so far, and all servers serve linearizable reads.
     async fn recover(&self, shared: &Shared) -> Result<()> {
         let newest = shared.lock().log.revision;
         for relay in &self.relays {
             until("a relay to catch up", async || relay.revision().await.is_ok_and(|at| at >= newest)).await?;
         }
         for client in shared.members.iter().chain(&shared.clients) {
-            until("a linearizable read", async || answers(client).await).await?;
+            until("a linearizable read", async || is_serving(client).await).await?;
         }
         Ok(())
     }
@@ -236,13 +235,4 @@ impl Relay {
 async fn writes(shared: &Shared, revisions: i64) -> Result<()> {
     let wanted = shared.lock().log.revision + revisions;
     until("writes", async || shared.lock().log.revision >= wanted).await
-}
-
-async fn until(what: &str, condition: impl AsyncFn() -> bool) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition().await {
-        ensure!(Instant::now() < deadline, "waited {TIMEOUT:?} for {what}");
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{ENDS_WITH_PARENT, Processes, Server, free_port};
-use stentor_proto::etcdserverpb::RangeRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Options;
@@ -129,11 +128,11 @@ impl Testbed {
         }
     }
 
-    /// Waits until every member answers a linearizable read.
+    /// Waits until every member serves a linearizable read.
     pub(super) async fn wait_until_healthy(&mut self) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         for member in 0..MEMBERS {
-            while !answers(&self.members[member].client).await {
+            while !is_serving(&self.members[member].client).await {
                 self.is_alive(member)?;
                 ensure!(Instant::now() < deadline, "m{member} doesn't respond {TIMEOUT:?} after the last fault");
                 sleep(POLL_INTERVAL).await;
@@ -199,9 +198,17 @@ pub(super) fn memory(server: &Server) -> Result<u64> {
     Ok(kib.context("the memory usage of the process is unavailable")?.parse::<u64>()? << 10)
 }
 
-/// Returns whether a server answers a linearizable read.
-pub(super) async fn answers(client: &Client) -> bool {
-    let mut client = client.kv.clone();
-    let range = RangeRequest { key: bytes::Bytes::from_static(b"none"), ..RangeRequest::default() };
-    matches!(timeout(Duration::from_secs(2), client.range(range)).await, Ok(Ok(_)))
+/// Returns whether a server serves a linearizable read.
+pub(super) async fn is_serving(client: &Client) -> bool {
+    matches!(timeout(Duration::from_secs(2), client.revision()).await, Ok(Ok(_)))
+}
+
+/// Polls a condition, for at most [`TIMEOUT`].
+pub(super) async fn until(what: &str, condition: impl AsyncFn() -> bool) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition().await {
+        ensure!(Instant::now() < deadline, "waited {TIMEOUT:?} for {what}");
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }

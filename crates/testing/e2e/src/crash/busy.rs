@@ -1,16 +1,15 @@
 //! Repeats an operation until the server is killed, so that one is always in progress.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use stentor_proto::etcdserverpb::{CompactionRequest, DefragmentRequest};
-use tokio::task::JoinHandle;
-use tonic::{Code, Status};
+use stentor_proto::etcdserverpb::DefragmentRequest;
+use tokio::task::JoinSet;
+use tonic::Status;
 
-use super::store;
+use super::load::Shared;
 use crate::client::Client;
 
 /// Number of concurrent callers. While one processes its response, the other's call is still in progress.
@@ -39,13 +38,10 @@ impl KillDuring {
 }
 
 /// An operation that is repeated until the server is gone.
-pub(super) struct RepeatedOperation {
-    callers: Vec<JoinHandle<Unanswered>>,
-    compacted: Arc<AtomicI64>,
-}
+pub(super) struct RepeatedOperation(JoinSet<Result<(), FailedCall>>);
 
-/// The last, unanswered call of a caller.
-struct Unanswered {
+/// The last call of a caller, which got no response.
+struct FailedCall {
     /// True during the operation itself, false during its preparation.
     operation: bool,
     begun: Instant,
@@ -55,71 +51,51 @@ struct Unanswered {
 
 impl RepeatedOperation {
     /// Starts the operation. Compactions start at `revision`.
-    pub(super) async fn start(endpoint: &str, during: KillDuring, revision: i64) -> Result<RepeatedOperation> {
-        let next = Arc::new(AtomicI64::new(revision.max(1)));
-        let compacted = Arc::new(AtomicI64::new(0));
-        let mut callers = Vec::new();
+    pub(super) async fn start(endpoint: &str, shared: &Shared, during: KillDuring, revision: i64) -> Result<Self> {
+        let next = Arc::new(AtomicI64::new(revision.max(2)));
+        let mut callers = JoinSet::new();
         for _ in 0..CALLERS {
             let client = Client::connect(endpoint).await?;
-            callers.push(match during {
+            match during {
                 KillDuring::Load => continue,
-                KillDuring::Compaction => tokio::spawn(compact(client, Arc::clone(&next), Arc::clone(&compacted))),
-                KillDuring::Defragment => tokio::spawn(defragment(client)),
-            });
+                KillDuring::Compaction => callers.spawn(compact(client, shared.clone(), next.clone())),
+                KillDuring::Defragment => callers.spawn(defragment(client)),
+            };
         }
-        Ok(RepeatedOperation { callers, compacted })
+        Ok(RepeatedOperation(callers))
     }
 
-    /// Returns whether a call of the operation was made before the kill and never answered, and the highest
-    /// revision that was answered as compacted, or 0. The server must be gone.
-    pub(super) async fn finish(self, killed: Instant) -> Result<(bool, i64)> {
-        let mut unanswered = false;
-        for caller in self.callers {
-            let last = caller.await?;
+    /// Returns whether a call of the operation was made before the kill and got no response. The server must be gone.
+    pub(super) async fn finish(self, killed: Instant) -> Result<bool> {
+        let mut was_busy = false;
+        for last in self.0.join_all().await.into_iter().filter_map(Result::err) {
             ensure!(last.ended > killed, "a call failed before the kill: {}", last.status);
-            unanswered |= last.operation && last.begun < killed;
+            was_busy |= last.operation && last.begun < killed;
         }
-        Ok((unanswered, self.compacted.load(Ordering::SeqCst)))
+        Ok(was_busy)
     }
 }
 
 /// Makes a call. Returns the response, or the reason for the caller's end.
-async fn call<T>(operation: bool, call: impl Future<Output = Result<T, Status>>) -> Result<T, Unanswered> {
+async fn call<T>(operation: bool, call: impl Future<Output = Result<T, Status>>) -> Result<T, FailedCall> {
     let begun = Instant::now();
-    call.await.map_err(|status| Unanswered { operation, begun, ended: Instant::now(), status })
+    call.await.map_err(|status| FailedCall { operation, begun, ended: Instant::now(), status })
 }
 
 /// Compacts at increasing revisions.
-async fn compact(client: Client, next: Arc<AtomicI64>, compacted: Arc<AtomicI64>) -> Unanswered {
-    match compact_on(client, &next, &compacted).await {
-        Ok(never) => match never {},
-        Err(last) => last,
-    }
-}
-
-async fn compact_on(mut client: Client, next: &AtomicI64, compacted: &AtomicI64) -> Result<Infallible, Unanswered> {
-    let mut newest = 0;
+async fn compact(mut client: Client, shared: Shared, next: Arc<AtomicI64>) -> Result<(), FailedCall> {
     loop {
         let revision = next.fetch_add(1, Ordering::SeqCst);
-        while revision > newest {
-            // Writers continue, so this revision will exist.
-            newest = call(false, store::revision(&mut client)).await?;
+        // Writers continue, so this revision will exist, unless the server is killed first.
+        while revision > shared.revision() {
+            call(false, client.revision()).await?;
         }
-        match call(true, client.kv.compact(CompactionRequest { revision, physical: true })).await {
-            Ok(_) => {
-                compacted.fetch_max(revision, Ordering::SeqCst);
-            }
-            // Another task has compacted a later revision.
-            Err(last) if last.status.code() == Code::OutOfRange => {}
-            Err(last) => return Err(last),
-        }
+        call(true, shared.compact(&mut client, revision, true)).await?;
     }
 }
 
-async fn defragment(mut client: Client) -> Unanswered {
+async fn defragment(mut client: Client) -> Result<(), FailedCall> {
     loop {
-        if let Err(last) = call(true, client.maintenance.defragment(DefragmentRequest {})).await {
-            return last;
-        }
+        call(true, client.maintenance.defragment(DefragmentRequest {})).await?;
     }
 }

@@ -1,31 +1,26 @@
 //! Repeatedly kills the server under load (writers, compactions and a watcher) at a random moment, restarts it, and
 //! checks that everything acknowledged still exists.
 //!
-//! Every value is written once, so that a change in history identifies its write. An unacknowledged write may be
+//! The checkers compare all responses and events with the history after the restart. An unacknowledged write may be
 //! missing, but an acknowledged one must exist at its revision.
 
 mod busy;
-pub(crate) mod check;
-pub(crate) mod journal;
+mod check;
 pub(crate) mod load;
-pub(crate) mod store;
 
-use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use anyhow::{Context, Result};
+use stentor_checks::random::Random;
 use stentor_harness::process::Server;
 
 use crate::client::Client;
+use crate::report::Report;
 use busy::{KillDuring, RepeatedOperation};
-use journal::Journal;
-use load::Observations;
+use load::{Load, Observations};
 
-/// Maximum number of attempts per round. An attempt is repeated if the server answered the operation just before it was
+/// Maximum number of attempts per round. An attempt is repeated if the server completed the operation just before it was
 /// killed.
 const ATTEMPTS: u64 = 20;
 
@@ -38,37 +33,15 @@ pub struct Options {
     pub seed: u64,
 }
 
-/// Situations reached by a run.
-#[derive(Debug, Default)]
-pub struct Report(BTreeMap<&'static str, u64>);
-
-impl Report {
-    /// Returns how often a situation was reached.
-    pub fn count(&self, what: &str) -> u64 {
-        self.0.get(what).copied().unwrap_or_default()
-    }
-
-    pub(crate) fn add(&mut self, what: &'static str, count: usize) {
-        *self.0.entry(what).or_default() += count as u64;
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|(what, count)| writeln!(f, "{count:>8}  {what}"))
-    }
-}
-
 /// Runs all rounds on the same data directory.
 ///
 /// # Errors
 /// Acknowledged data is lost or inconsistent. The error contains the seed and the round.
 pub async fn run(options: &Options) -> Result<Report> {
-    let mut rng = StdRng::seed_from_u64(options.seed);
+    let mut random = Random::new(options.seed);
     let mut server = Server::start(&options.server, &[])?;
-    let mut journal = Journal::default();
     let mut report = Report::default();
-    load::fill(&mut Client::connect(&server.endpoint()).await?, &mut journal).await?;
+    let mut observed = prepare(&server).await?;
     for round in 0..options.rounds {
         let during = match round % 3 {
             0 => KillDuring::Load,
@@ -78,10 +51,13 @@ pub async fn run(options: &Options) -> Result<Report> {
         for attempt in 0..ATTEMPTS {
             let context =
                 || format!("seed {}, round {round}, attempt {attempt}, killed during {during:?}", options.seed);
-            // Use separate keys for each attempt.
-            let name = round * ATTEMPTS + attempt;
-            let run = (name, rng.random(), during);
-            if one_round(&mut server, &mut journal, &mut report, run).await.with_context(context)? {
+            let load = Load::start(&server.endpoint(), observed, random.next()).await?;
+            let was_busy = kill(&mut server, &load, during, &mut random).await.with_context(context)?;
+            report.add("kills", 1);
+            observed = restart_and_check(&mut server, load, &mut report).await.with_context(context)?;
+            let Some(situation) = during.reached() else { break };
+            if was_busy {
+                report.add(situation, 1);
                 break;
             }
         }
@@ -90,63 +66,30 @@ pub async fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-/// Kills the server once and checks its data. Returns whether the operation was in progress at that moment.
-async fn one_round(
-    server: &mut Server,
-    journal: &mut Journal,
-    report: &mut Report,
-    (round, seed, during): (u64, u64, KillDuring),
-) -> Result<bool> {
-    let mut rng = StdRng::seed_from_u64(seed);
-    let mut client = Client::connect(&server.endpoint()).await?;
-    let load = load::start(&server.endpoint(), round, seed).await?;
-    // The moment of the kill is random; the test doesn't wait for anything.
-    tokio::time::sleep(Duration::from_millis(rng.random_range(100..900))).await;
-    let before = store::revision(&mut client).await?;
-    let busy = RepeatedOperation::start(&server.endpoint(), during, before - rng.random_range(10..60)).await?;
-    tokio::time::sleep(Duration::from_millis(rng.random_range(0..40))).await;
+/// Kills the server at a random moment. Returns whether the operation was in progress then.
+async fn kill(server: &mut Server, load: &Load, during: KillDuring, random: &mut Random) -> Result<bool> {
+    tokio::time::sleep(random.millis(100, 900)).await;
+    let first_compaction = load.shared.revision() - random.between(10, 60) as i64;
+    let busy = RepeatedOperation::start(&server.endpoint(), &load.shared, during, first_compaction).await?;
+    tokio::time::sleep(random.millis(0, 40)).await;
     let killed = Instant::now();
     server.kill();
-    let (unanswered, compacted) = busy.finish(killed).await?;
-    let found = load.finish().await?;
-    let reached = during.reached().filter(|_| unanswered);
-    if let Some(what) = reached {
-        report.add(what, 1);
-    }
-    report.add("kills", 1);
-    journal.at_least(before);
-    after(server, journal, report, found, compacted).await?;
-    Ok(during == KillDuring::Load || reached.is_some())
+    busy.finish(killed).await
 }
 
-/// Restarts the server and checks everything that was acknowledged.
-pub(crate) async fn after(
-    server: &mut Server,
-    journal: &mut Journal,
-    report: &mut Report,
-    found: Observations,
-    compacted: i64,
-) -> Result<()> {
-    report.add("acknowledged writes", found.journal.acknowledged());
-    report.add("unacknowledged writes", found.journal.unanswered());
-    report.add("events seen before the kill", found.events.len());
-    journal.extend(found.journal);
-
-    server.restart()?;
+/// Fills a new server. Returns the observations with which the first round begins.
+pub(crate) async fn prepare(server: &Server) -> Result<Observations> {
     let mut client = Client::connect(&server.endpoint()).await?;
-    let store = store::Store::read(&mut client).await?;
-    ensure!(store.revision >= journal.revision(), "revision {} after {}", store.revision, journal.revision());
-    let compacted = found.compacted.max(compacted);
-    ensure!(store.compacted >= compacted, "compacted {} after {compacted}", store.compacted);
-    check::history(&store, journal).context("history")?;
-    check::index(&store).context("the index doesn't match the history")?;
-    check::writes(&store, journal).context("a write was lost")?;
-    check::delivered_events(&store, &found.events)
-        .context("a watcher has received events that are not in the history")?;
-    let hashes = check::hashes(&mut client, &found.hashes).await.context("HashKV")?;
-    let leases = check::leases(&mut client, &store, journal).await.context("leases")?;
-    report.add("hashes compared", hashes);
-    report.add("leases found", leases);
-    report.add("events of history checked", store.history.len());
-    Ok(())
+    let mut observed = load::fill(&client).await.context("cannot fill the store")?;
+    check::round(&mut client, &mut observed, 1, &mut Report::default()).await?;
+    Ok(observed)
+}
+
+/// Restarts a server that has ended under the load, and checks it. Returns the observations for the next round.
+pub(crate) async fn restart_and_check(server: &mut Server, load: Load, report: &mut Report) -> Result<Observations> {
+    let base = load.base;
+    let mut observed = load.finish().await?;
+    server.restart()?;
+    check::round(&mut Client::connect(&server.endpoint()).await?, &mut observed, base, report).await?;
+    Ok(observed)
 }

@@ -1,5 +1,5 @@
-//! The users, roles and logins of a run, as they follow from the answers. They select requests with interesting
-//! answers, and tell which watchers have lost their permission.
+//! The users, roles and logins of a run, as they follow from the responses. They select requests with interesting
+//! responses, and tell which watchers have lost their permission.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ struct Login {
 }
 
 impl Accounts {
-    /// Updates the state after an answer.
+    /// Updates the state after a response.
     pub(crate) fn learn(&mut self, request: &AuthRequest, succeeded: bool) {
         if let AuthRequest::Authenticate(login) = request {
             self.logins.push(Login { user: login.name.clone(), is_valid: succeeded });

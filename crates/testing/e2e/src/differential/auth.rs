@@ -1,4 +1,4 @@
-//! Requests to the Auth service, and their comparable answers.
+//! Requests to the Auth service, and their comparable responses.
 
 use stentor_proto::authpb::Permission;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
@@ -37,18 +37,18 @@ pub(crate) enum AuthRequest {
     RoleRevokePermission(AuthRoleRevokePermissionRequest),
 }
 
-/// Answer to a successful request.
+/// Response to a successful request.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
-pub(crate) struct AuthAnswer {
+pub(crate) struct AuthResponse {
     pub(crate) header: Option<ResponseHeader>,
     pub(crate) content: AuthContent,
 }
 
-/// Content of an answer, without its header.
+/// Content of a response, without its header.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum AuthContent {
-    /// The answer has only a header.
+    /// The response has only a header.
     Nothing,
     /// State of authentication: enabled or not, and the revision of users and roles.
     Status(bool, u64),
@@ -94,33 +94,33 @@ impl AuthRequest {
     ///
     /// # Errors
     /// The server refuses it.
-    pub(crate) async fn send(self, auth: &mut AuthClient<Channel>, by: &MetadataMap) -> Result<AuthAnswer, Status> {
+    pub(crate) async fn send(self, auth: &mut AuthClient<Channel>, by: &MetadataMap) -> Result<AuthResponse, Status> {
         use AuthContent::{Names, Nothing, Permissions, Token};
         let (header, content) = match self {
             AuthRequest::Enable => {
-                let answer = auth.auth_enable(with(by, AuthEnableRequest {})).await?.into_inner();
-                (answer.header, Nothing)
+                let response = auth.auth_enable(with(by, AuthEnableRequest {})).await?.into_inner();
+                (response.header, Nothing)
             }
             AuthRequest::Disable => {
-                let answer = auth.auth_disable(with(by, AuthDisableRequest {})).await?.into_inner();
-                (answer.header, Nothing)
+                let response = auth.auth_disable(with(by, AuthDisableRequest {})).await?.into_inner();
+                (response.header, Nothing)
             }
             AuthRequest::Status => {
-                let answer = auth.auth_status(with(by, AuthStatusRequest {})).await?.into_inner();
-                (answer.header, AuthContent::Status(answer.enabled, answer.auth_revision))
+                let response = auth.auth_status(with(by, AuthStatusRequest {})).await?.into_inner();
+                (response.header, AuthContent::Status(response.enabled, response.auth_revision))
             }
             AuthRequest::Authenticate(request) => {
-                let answer = auth.authenticate(with(by, request)).await?.into_inner();
-                (answer.header, Token(answer.token))
+                let response = auth.authenticate(with(by, request)).await?.into_inner();
+                (response.header, Token(response.token))
             }
             AuthRequest::UserAdd(request) => (auth.user_add(with(by, request)).await?.into_inner().header, Nothing),
             AuthRequest::UserGet(request) => {
-                let answer = auth.user_get(with(by, request)).await?.into_inner();
-                (answer.header, Names(answer.roles))
+                let response = auth.user_get(with(by, request)).await?.into_inner();
+                (response.header, Names(response.roles))
             }
             AuthRequest::UserList => {
-                let answer = auth.user_list(with(by, AuthUserListRequest {})).await?.into_inner();
-                (answer.header, Names(answer.users))
+                let response = auth.user_list(with(by, AuthUserListRequest {})).await?.into_inner();
+                (response.header, Names(response.users))
             }
             AuthRequest::UserDelete(request) => {
                 (auth.user_delete(with(by, request)).await?.into_inner().header, Nothing)
@@ -136,12 +136,12 @@ impl AuthRequest {
             }
             AuthRequest::RoleAdd(request) => (auth.role_add(with(by, request)).await?.into_inner().header, Nothing),
             AuthRequest::RoleGet(request) => {
-                let answer = auth.role_get(with(by, request)).await?.into_inner();
-                (answer.header, Permissions(answer.perm))
+                let response = auth.role_get(with(by, request)).await?.into_inner();
+                (response.header, Permissions(response.perm))
             }
             AuthRequest::RoleList => {
-                let answer = auth.role_list(with(by, AuthRoleListRequest {})).await?.into_inner();
-                (answer.header, Names(answer.roles))
+                let response = auth.role_list(with(by, AuthRoleListRequest {})).await?.into_inner();
+                (response.header, Names(response.roles))
             }
             AuthRequest::RoleDelete(request) => {
                 (auth.role_delete(with(by, request)).await?.into_inner().header, Nothing)
@@ -153,6 +153,6 @@ impl AuthRequest {
                 (auth.role_revoke_permission(with(by, request)).await?.into_inner().header, Nothing)
             }
         };
-        Ok(AuthAnswer { header, content })
+        Ok(AuthResponse { header, content })
     }
 }

@@ -5,8 +5,8 @@ use std::fmt;
 
 use stentor_proto::EtcdError;
 
-use super::answer::Answer;
 use super::request::Request;
+use super::response::Response;
 
 /// Number of requests after which everything must have been reached.
 const MIN_REQUESTS: u64 = 3000;
@@ -24,23 +24,23 @@ impl Coverage {
     }
 
     /// Counts a request and the reference server's response.
-    pub(crate) fn count(&mut self, request: &Request, answer: &Answer) {
+    pub(crate) fn count(&mut self, request: &Request, response: &Response) {
         self.add(format!("request {}", request.kind()));
-        match answer {
-            Answer::Failed { text, .. } if text.starts_with("grpc: received message larger") => {
+        match response {
+            Response::Failed { text, .. } if text.starts_with("grpc: received message larger") => {
                 self.add("error grpc: received message larger");
             }
-            Answer::Failed { text, .. } => self.add(format!("error {text}")),
-            Answer::Range(range) | Answer::RangeStream(range) if range.more => self.add("range more"),
-            Answer::Txn(txn) => self.add(if txn.succeeded { "txn succeeded" } else { "txn failed" }),
-            Answer::TimeToLive(lease) if !lease.keys.is_empty() => self.add("lease with keys"),
-            Answer::TimeToLive(lease) if lease.ttl == -1 => self.add("lease missing"),
-            Answer::KeepAlive(lease) => self.add(if lease.ttl > 0 { "lease renewed" } else { "lease not renewed" }),
-            Answer::Watch(answers) => {
-                for answer in answers {
-                    self.add(match (answer.created, answer.canceled, answer.compact_revision > 0) {
+            Response::Failed { text, .. } => self.add(format!("error {text}")),
+            Response::Range(range) | Response::RangeStream(range) if range.more => self.add("range more"),
+            Response::Txn(txn) => self.add(if txn.succeeded { "txn succeeded" } else { "txn failed" }),
+            Response::TimeToLive(lease) if !lease.keys.is_empty() => self.add("lease with keys"),
+            Response::TimeToLive(lease) if lease.ttl == -1 => self.add("lease missing"),
+            Response::KeepAlive(lease) => self.add(if lease.ttl > 0 { "lease renewed" } else { "lease not renewed" }),
+            Response::Watch(responses) => {
+                for response in responses {
+                    self.add(match (response.created, response.canceled, response.compact_revision > 0) {
                         (true, false, _) => "watch created".into(),
-                        (true, true, _) => format!("watch refused {}", answer.cancel_reason),
+                        (true, true, _) => format!("watch refused {}", response.cancel_reason),
                         (_, _, true) => "watch compacted".into(),
                         _ => "watch canceled".to_owned(),
                     });
@@ -158,7 +158,7 @@ fn required() -> Vec<String> {
     REACHED.iter().map(ToString::to_string).chain(errors).chain([refused]).collect()
 }
 
-/// Calls that some users may send, so that both answers must occur.
+/// Calls that some users may send, so that both responses must occur.
 const BY_PERMISSION: &[&str] = &[
     "Range",
     "RangeStream",

@@ -6,10 +6,10 @@ use stentor_proto::etcdserverpb::{HashKvResponse, TxnRequest};
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 
-use super::answer::Answer;
 use super::auth::AuthRequest;
 use super::normalize::for_ranges;
 use super::request::Request;
+use super::response::Response;
 use crate::stream::revision_of;
 
 /// etcd's error for a login of a user without a password.
@@ -47,7 +47,7 @@ pub(crate) enum Between {
 #[derive(Clone, Copy)]
 pub(crate) enum Pattern {
     /// Normalizes two responses to a request: the reference's, then the other's.
-    Answer(fn(&Request, &mut Answer, &mut Answer)),
+    Response(fn(&Request, &mut Response, &mut Response)),
     /// Returns whether the difference explains the missing part of an event.
     Part(fn(&Replay<'_>, &Event) -> bool),
     /// Returns whether the difference explains that an event is missing.
@@ -95,25 +95,25 @@ impl KnownDifference {
     }
 }
 
-/// etcd 3.6 and later answers HashKV from cached results of its last compactions if possible. At a compacted revision,
+/// etcd 3.6 and later serves HashKV from cached results of its last compactions if possible. At a compacted revision,
 /// the response then contains the previous compacted revision. After a compaction at revision 0, a request for the
 /// current revision returns the hash of revision 0. The cache may include revisions that were compacted since.
-fn hash_cached(request: &Request, left: &mut Answer, right: &mut Answer) {
+fn hash_cached(request: &Request, left: &mut Response, right: &mut Response) {
     let Request::HashKv(revision) = request else { return };
-    if let (Answer::Failed { text, .. }, Answer::HashKv(hash)) | (Answer::HashKv(hash), Answer::Failed { text, .. }) =
-        (&*left, &*right)
+    if let (Response::Failed { text, .. }, Response::HashKv(hash))
+    | (Response::HashKv(hash), Response::Failed { text, .. }) = (&*left, &*right)
         && text == EtcdError::Compacted.text()
         && hash.hash_revision == *revision
         && hash.compact_revision <= *revision
     {
         left.clone_from(right);
     }
-    let (Answer::HashKv(left), Answer::HashKv(right)) = (left, right) else { return };
+    let (Response::HashKv(left), Response::HashKv(right)) = (left, right) else { return };
     if *revision == 0 && (left.hash_revision == 0 || right.hash_revision == 0) {
         left.hash_revision = right.hash_revision;
         left.compact_revision = right.compact_revision;
     }
-    let at_compacted = |answer: &HashKvResponse| answer.compact_revision == answer.hash_revision;
+    let at_compacted = |response: &HashKvResponse| response.compact_revision == response.hash_revision;
     if left.hash_revision == right.hash_revision && (at_compacted(left) || at_compacted(right)) {
         left.compact_revision = right.compact_revision;
     }
@@ -148,8 +148,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         between: Between::EtcdBefore(3, 7, 0),
         what: "RangeStream returns Unimplemented.",
         reason: "The call is new in etcd 3.7. Clients use Range instead.",
-        pattern: Pattern::Answer(|request, older, newer| {
-            if matches!(request, Request::RangeStream(_)) && matches!(older, Answer::Failed { code: 12, .. }) {
+        pattern: Pattern::Response(|request, older, newer| {
+            if matches!(request, Request::RangeStream(_)) && matches!(older, Response::Failed { code: 12, .. }) {
                 older.clone_from(newer);
             }
         }),
@@ -160,7 +160,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "The pairs of a Range with keys_only contain their lease.",
         reason: "etcd 3.7 reads only its index for such requests, which doesn't contain leases, unless the result is \
                  sorted by value. Stentor behaves like the newest version.",
-        pattern: Pattern::Answer(|request, older, newer| {
+        pattern: Pattern::Response(|request, older, newer| {
             for_ranges(request, older, newer, &mut |range, older, newer| {
                 if range.keys_only {
                     for (older, newer) in older.kvs.iter_mut().zip(&newer.kvs) {
@@ -177,8 +177,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         between: Between::EtcdBefore(3, 6, 0),
         what: "The response to HashKV has no hash_revision.",
         reason: "The field is new in etcd 3.6.",
-        pattern: Pattern::Answer(|_, older, newer| {
-            if let (Answer::HashKv(older), Answer::HashKv(newer)) = (older, newer)
+        pattern: Pattern::Response(|_, older, newer| {
+            if let (Response::HashKv(older), Response::HashKv(newer)) = (older, newer)
                 && older.hash_revision == 0
             {
                 older.hash_revision = newer.hash_revision;
@@ -191,7 +191,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "HashKV at the compacted revision fails, because the revision was compacted. etcd 3.6 and later return \
                the hash, also for some earlier revisions, with the previous compacted revision as compact_revision.",
         reason: "Since version 3.6, etcd caches the hashes of its last compactions.",
-        pattern: Pattern::Answer(hash_cached),
+        pattern: Pattern::Response(hash_cached),
     },
     KnownDifference {
         id: "hash-recomputed",
@@ -201,7 +201,7 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                Stentor refuses. After a compaction at revision 0, a request for the current revision (0) returns the \
                hash of revision 0 in etcd.",
         reason: "etcd returns cached results of earlier compactions, which don't match the request.",
-        pattern: Pattern::Answer(hash_cached),
+        pattern: Pattern::Response(hash_cached),
     },
     KnownDifference {
         id: "range-stream-target",
@@ -210,9 +210,9 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
                the last key of the sorted chunk. It can therefore repeat or omit keys, and the count is wrong. Stentor \
                returns Unimplemented, as both servers do with a sort order.",
         reason: "The combined chunks would not be sorted. Clients use Range instead.",
-        pattern: Pattern::Answer(|request, etcd, stentor| {
+        pattern: Pattern::Response(|request, etcd, stentor| {
             let is_sorted = matches!(request, Request::RangeStream(range) if range.sort_target != 0);
-            if is_sorted && matches!(stentor, Answer::Failed { code: 12, .. }) {
+            if is_sorted && matches!(stentor, Response::Failed { code: 12, .. }) {
                 etcd.clone_from(stentor);
             }
         }),
@@ -223,8 +223,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "The header of a HashKV response contains the hashed revision in Stentor, and the current revision in \
                etcd.",
         reason: "Tools that don't know hash_revision, which is new in etcd 3.6, use the header to compare members.",
-        pattern: Pattern::Answer(|_, etcd, stentor| {
-            if let (Answer::HashKv(etcd), Answer::HashKv(stentor)) = (etcd, stentor)
+        pattern: Pattern::Response(|_, etcd, stentor| {
+            if let (Response::HashKv(etcd), Response::HashKv(stentor)) = (etcd, stentor)
                 && stentor.header.map(|header| header.revision) == Some(stentor.hash_revision)
             {
                 etcd.header = stentor.header;
@@ -237,8 +237,8 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "HashKV at a negative revision returns the hash of the current one. In etcd, hash_revision is the \
                negative number; in Stentor, it is the hashed revision.",
         reason: "Hashes can only be compared if their revision is known.",
-        pattern: Pattern::Answer(|request, etcd, stentor| {
-            if let (Request::HashKv(..0), Answer::HashKv(etcd), Answer::HashKv(stentor)) = (request, etcd, stentor)
+        pattern: Pattern::Response(|request, etcd, stentor| {
+            if let (Request::HashKv(..0), Response::HashKv(etcd), Response::HashKv(stentor)) = (request, etcd, stentor)
                 && etcd.hash_revision < 0
             {
                 etcd.hash_revision = stentor.hash_revision;
@@ -294,8 +294,9 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "RequestTooManyRequests and MemberNotEnoughStarted have the gRPC code Unknown in etcd. In Stentor, they \
                have the codes ResourceExhausted and FailedPrecondition.",
         reason: "Clients identify errors by their text. The code tells generic tools which kind of error it is.",
-        pattern: Pattern::Answer(|_, etcd, stentor| {
-            let (Answer::Failed { code, text }, Answer::Failed { code: newer, text: same }) = (etcd, stentor) else {
+        pattern: Pattern::Response(|_, etcd, stentor| {
+            let (Response::Failed { code, text }, Response::Failed { code: newer, text: same }) = (etcd, stentor)
+            else {
                 return;
             };
             let many = EtcdError::RequestTooManyRequests;
@@ -310,10 +311,10 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         between: Between::EtcdBefore(3, 7, 0),
         what: "A Range with an unknown sort order succeeds with an arbitrary order.",
         reason: "etcd 3.7 returns InvalidSortOption, as it does for an unknown sort target.",
-        pattern: Pattern::Answer(|request, older, newer| {
+        pattern: Pattern::Response(|request, older, newer| {
             let unknown = matches!(request, Request::Range(range) if !(0..=2).contains(&range.sort_order));
             let invalid = EtcdError::InvalidSortOption.text();
-            if unknown && matches!(newer, Answer::Failed { text, .. } if text == invalid) {
+            if unknown && matches!(newer, Response::Failed { text, .. } if text == invalid) {
                 older.clone_from(newer);
             }
         }),
@@ -324,9 +325,9 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "If a put in a transaction uses ignore_value or ignore_lease, and both its key and its lease are \
                missing, the error is about the key.",
         reason: "Newer versions check the lease first, as all versions do for a put outside of a transaction.",
-        pattern: Pattern::Answer(|request, older, newer| {
+        pattern: Pattern::Response(|request, older, newer| {
             let texts = (EtcdError::KeyNotFound.text(), EtcdError::LeaseNotFound.text());
-            if let (Request::Txn(_), Answer::Failed { text: old, .. }, Answer::Failed { text: new, .. }) =
+            if let (Request::Txn(_), Response::Failed { text: old, .. }, Response::Failed { text: new, .. }) =
                 (request, &*older, &*newer)
                 && (&old[..], &new[..]) == texts
             {
@@ -340,10 +341,10 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "If several operations of a transaction are invalid, the error is about the first invalid put. It is \
                about a range only if all puts are valid.",
         reason: "etcd 3.7 checks the operations in their order.",
-        pattern: Pattern::Answer(|request, older, newer| {
+        pattern: Pattern::Response(|request, older, newer| {
             let of_put = [EtcdError::KeyNotFound.text(), EtcdError::LeaseNotFound.text()];
             let of_range = [EtcdError::Compacted.text(), EtcdError::FutureRev.text()];
-            if let (Request::Txn(_), Answer::Failed { text: old, .. }, Answer::Failed { text: new, .. }) =
+            if let (Request::Txn(_), Response::Failed { text: old, .. }, Response::Failed { text: new, .. }) =
                 (request, &*older, &*newer)
                 && of_put.contains(&&old[..])
                 && of_range.contains(&&new[..])
@@ -396,10 +397,10 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "The login of a user without a password fails with an error of its own in etcd, and with the error for a \
                wrong password in Stentor.",
         reason: "The error must not tell who exists.",
-        pattern: Pattern::Answer(|request, etcd, stentor| {
+        pattern: Pattern::Response(|request, etcd, stentor| {
             if matches!(request, Request::Auth(AuthRequest::Authenticate(_)))
-                && matches!(etcd, Answer::Failed { text, .. } if text == LOGIN_WITHOUT_PASSWORD)
-                && matches!(stentor, Answer::Failed { text, .. } if text == EtcdError::AuthFailed.text())
+                && matches!(etcd, Response::Failed { text, .. } if text == LOGIN_WITHOUT_PASSWORD)
+                && matches!(stentor, Response::Failed { text, .. } if text == EtcdError::AuthFailed.text())
             {
                 etcd.clone_from(stentor);
             }
@@ -442,13 +443,13 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
     KnownDifference {
         id: "empty-txn",
         between: Between::EtcdAndStentor,
-        what: "With authentication enabled, etcd answers a transaction without compares and operations even if the client \
+        what: "With authentication enabled, etcd serves a transaction without compares and operations even if the client \
                has no valid token. Stentor refuses it.",
         reason: "Every transaction needs a user.",
-        pattern: Pattern::Answer(|request, etcd, stentor| {
+        pattern: Pattern::Response(|request, etcd, stentor| {
             let refusals = [EtcdError::InvalidAuthToken, EtcdError::UserEmpty];
             if matches!(request, Request::Txn(txn) if *txn == TxnRequest::default())
-                && matches!(stentor, Answer::Failed { text, .. } if refusals.iter().any(|error| text == error.text()))
+                && matches!(stentor, Response::Failed { text, .. } if refusals.iter().any(|error| text == error.text()))
             {
                 etcd.clone_from(stentor);
             }
@@ -460,10 +461,10 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         what: "A write that is too large and not permitted fails with `request is too large` in etcd, and with the error \
                about the permission in Stentor.",
         reason: "Stentor checks permissions before it proposes a write.",
-        pattern: Pattern::Answer(|_, etcd, stentor| {
+        pattern: Pattern::Response(|_, etcd, stentor| {
             let refusals = [EtcdError::PermissionDenied, EtcdError::InvalidAuthToken, EtcdError::UserEmpty];
-            if matches!(etcd, Answer::Failed { text, .. } if text == EtcdError::RequestTooLarge.text())
-                && matches!(stentor, Answer::Failed { text, .. } if refusals.iter().any(|error| text == error.text()))
+            if matches!(etcd, Response::Failed { text, .. } if text == EtcdError::RequestTooLarge.text())
+                && matches!(stentor, Response::Failed { text, .. } if refusals.iter().any(|error| text == error.text()))
             {
                 etcd.clone_from(stentor);
             }

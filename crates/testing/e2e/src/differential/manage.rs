@@ -1,4 +1,4 @@
-//! Calls of the services Cluster and Maintenance. Their answers depend on the server, so only refusals are compared.
+//! Calls of the services Cluster and Maintenance. Their responses depend on the server, so only refusals are compared.
 
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::{

@@ -1,12 +1,11 @@
-//! Sends the same random requests to a real etcd and to Stentor, one by one, and compares every answer and every
+//! Sends the same random requests to a real etcd and to Stentor, one by one, and compares every response and every
 //! watcher's events field by field.
 //!
 //! Watch events are never awaited by timeouts. On each server one watcher observes all keys. Since each revision has at
-//! least one event, its history is complete once it has an event of the latest revision in the answers. The expected
+//! least one event, its history is complete once it has an event of the latest revision in the responses. The expected
 //! events of all other watchers follow from the history.
 
 mod accounts;
-mod answer;
 mod auth;
 mod coverage;
 mod credentials;
@@ -17,6 +16,7 @@ mod manage;
 mod normalize;
 mod report;
 mod request;
+mod response;
 mod run;
 mod side;
 mod watcher;

@@ -1,15 +1,15 @@
-//! Ignores differences between valid answers: the order of equal sort keys, the remaining seconds of a lease, and the
+//! Ignores differences between valid responses: the order of equal sort keys, the remaining seconds of a lease, and the
 //! sizes of rejected requests that contain a lease id.
 
 use bytes::Bytes;
 use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use stentor_proto::etcdserverpb::request_op::Request as Op;
-use stentor_proto::etcdserverpb::response_op::Response as OpAnswer;
+use stentor_proto::etcdserverpb::response_op::Response as OpResponse;
 use stentor_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use stentor_proto::mvccpb::KeyValue;
 
-use super::answer::Answer;
 use super::request::Request;
+use super::response::Response;
 
 /// Maximum difference of remaining TTLs in seconds.
 const TTL_TOLERANCE: i64 = 3;
@@ -22,14 +22,14 @@ const LENGTH_TOLERANCE: u64 = 16;
 const TOO_LARGE: &str = "grpc: received message larger than max (";
 
 /// Normalizes two responses to `request`.
-pub(crate) fn normalize(request: &Request, left: &mut Answer, right: &mut Answer) {
+pub(crate) fn normalize(request: &Request, left: &mut Response, right: &mut Response) {
     match (left, right) {
-        (Answer::TimeToLive(left), Answer::TimeToLive(right)) => {
+        (Response::TimeToLive(left), Response::TimeToLive(right)) => {
             if left.ttl >= 0 && right.ttl >= 0 && left.ttl.abs_diff(right.ttl) <= TTL_TOLERANCE as u64 {
                 right.ttl = left.ttl;
             }
         }
-        (Answer::Failed { text: left, .. }, Answer::Failed { text: right, .. }) => normalize_lengths(left, right),
+        (Response::Failed { text: left, .. }, Response::Failed { text: right, .. }) => normalize_lengths(left, right),
         (left, right) => for_ranges(request, left, right, &mut normalize_ties),
     }
 }
@@ -49,16 +49,16 @@ fn normalize_lengths(left: &str, right: &mut String) {
 /// Calls `visit` with every range of the request and both results, including those in transactions.
 pub(crate) fn for_ranges(
     request: &Request,
-    left: &mut Answer,
-    right: &mut Answer,
+    left: &mut Response,
+    right: &mut Response,
     visit: &mut impl FnMut(&RangeRequest, &mut RangeResponse, &mut RangeResponse),
 ) {
     match (request, left, right) {
-        (Request::Range(range), Answer::Range(left), Answer::Range(right)) => visit(range, left, right),
-        (Request::RangeStream(range), Answer::RangeStream(left), Answer::RangeStream(right)) => {
+        (Request::Range(range), Response::Range(left), Response::Range(right)) => visit(range, left, right),
+        (Request::RangeStream(range), Response::RangeStream(left), Response::RangeStream(right)) => {
             visit(range, left, right);
         }
-        (Request::Txn(txn), Answer::Txn(left), Answer::Txn(right)) => in_txn(txn, left, right, visit),
+        (Request::Txn(txn), Response::Txn(left), Response::Txn(right)) => in_txn(txn, left, right, visit),
         _ => {}
     }
 }
@@ -77,10 +77,10 @@ fn in_txn(
         match (&op.request, &mut left.response, &mut right.response) {
             (
                 Some(Op::RequestRange(range)),
-                Some(OpAnswer::ResponseRange(left)),
-                Some(OpAnswer::ResponseRange(right)),
+                Some(OpResponse::ResponseRange(left)),
+                Some(OpResponse::ResponseRange(right)),
             ) => visit(range, left, right),
-            (Some(Op::RequestTxn(txn)), Some(OpAnswer::ResponseTxn(left)), Some(OpAnswer::ResponseTxn(right))) => {
+            (Some(Op::RequestTxn(txn)), Some(OpResponse::ResponseTxn(left)), Some(OpResponse::ResponseTxn(right))) => {
                 in_txn(txn, left, right, visit);
             }
             _ => {}
@@ -140,17 +140,18 @@ mod tests {
             sort_order: SortOrder::Ascend as i32,
             ..RangeRequest::default()
         };
-        let answer = |kvs: &[KeyValue]| Answer::Range(RangeResponse { kvs: kvs.to_vec(), more, ..Default::default() });
-        let mut left = answer(left);
-        let mut right = answer(right);
+        let response =
+            |kvs: &[KeyValue]| Response::Range(RangeResponse { kvs: kvs.to_vec(), more, ..Default::default() });
+        let mut left = response(left);
+        let mut right = response(right);
         normalize(&Request::Range(range), &mut left, &mut right);
         left == right
     }
 
     fn refused_alike(left: &str, right: &str) -> bool {
-        let answer = |text: &str| Answer::Failed { code: 8, text: format!("{TOO_LARGE}{text}") };
-        let mut left = answer(left);
-        let mut right = answer(right);
+        let response = |text: &str| Response::Failed { code: 8, text: format!("{TOO_LARGE}{text}") };
+        let mut left = response(left);
+        let mut right = response(right);
         normalize(&Request::Range(RangeRequest::default()), &mut left, &mut right);
         left == right
     }

@@ -11,7 +11,6 @@ use stentor_harness::programs::Version;
 use stentor_proto::mvccpb::Event;
 use stentor_proto::mvccpb::event::EventType;
 
-use super::answer::Answer;
 use super::auth::AuthRequest;
 use super::coverage::{Coverage, OLD_ETCD, WITH_AUTH};
 use super::credentials::Credentials;
@@ -20,6 +19,7 @@ use super::generate::Generator;
 use super::normalize::normalize;
 use super::report::{Difference, compare_debug};
 use super::request::Request;
+use super::response::Response;
 use super::side::{STREAMS, Side};
 use super::watcher::Watcher;
 use crate::stream::revision_of;
@@ -47,7 +47,7 @@ pub struct Options {
     pub auth: bool,
     /// Continues after a difference, up to 40 times.
     pub keep_going: bool,
-    /// Prints each request and its answer.
+    /// Prints each request and its response.
     pub trace: bool,
 }
 
@@ -224,24 +224,24 @@ impl Run {
         let compacted = self.generator.world.compacted;
         self.sides.iter_mut().for_each(|side| side.compacted = compacted);
         match (request, &left) {
-            (Request::Watch(stream, create), Answer::Watch(answers)) => {
-                if let [answer] = &answers[..]
-                    && !answer.canceled
+            (Request::Watch(stream, create), Response::Watch(responses)) => {
+                if let [response] = &responses[..]
+                    && !response.canceled
                 {
-                    let watcher = Watcher::new(*stream, answer.watch_id, create.clone(), revision, compacted);
+                    let watcher = Watcher::new(*stream, response.watch_id, create.clone(), revision, compacted);
                     self.count_watcher(&watcher, !create.filters.is_empty(), revision);
                     self.watchers.push(watcher);
                 }
             }
-            (Request::Cancel(stream, id), Answer::Watch(_)) => {
+            (Request::Cancel(stream, id), Response::Watch(_)) => {
                 self.watchers.retain(|watcher| watcher.stream != *stream || watcher.id != *id);
             }
             (Request::Progress(stream), _) => self.await_progress(*stream).await?,
             (Request::Reopen(stream), _) => {
                 self.watchers.retain(|watcher| watcher.stream != *stream);
             }
-            (Request::Auth(AuthRequest::Enable), Answer::Auth(_)) if !was_enabled => self.reconnect().await?,
-            (Request::Auth(auth), Answer::Auth(_)) if auth.is_change() => {
+            (Request::Auth(AuthRequest::Enable), Response::Auth(_)) if !was_enabled => self.reconnect().await?,
+            (Request::Auth(auth), Response::Auth(_)) if auth.is_change() => {
                 self.reopen_void().await?;
                 self.end_revoked().await?;
                 self.renew_observers().await?;
@@ -260,15 +260,15 @@ impl Run {
         }
     }
 
-    /// Returns the unexpected difference between two answers.
-    fn compare(&mut self, request: &Request, left: &Answer, right: &Answer) -> Option<String> {
+    /// Returns the unexpected difference between two responses.
+    fn compare(&mut self, request: &Request, left: &Response, right: &Response) -> Option<String> {
         let mut left = left.clone();
         let mut right = right.clone();
         normalize(request, &mut left, &mut right);
         let reference = self.sides[0].version;
         let subject = self.sides[1].version;
         for known in KNOWN.iter().filter(|known| known.applies(reference, subject)) {
-            let Pattern::Answer(make_equal) = known.pattern else { continue };
+            let Pattern::Response(make_equal) = known.pattern else { continue };
             let before = (left.clone(), right.clone());
             make_equal(request, &mut left, &mut right);
             if before != (left.clone(), right.clone()) {
@@ -441,7 +441,7 @@ fn check_progress(watchers: &[Watcher], side: &mut Side, coverage: &mut Coverage
             for (id, seen) in notification.seen {
                 let Some(watcher) = watchers.iter().find(|w| w.stream == number && w.id == id) else { continue };
                 let due = watcher.due_by(notification.revision, side.version, side.compacted);
-                // Stentor also answers at the revision just before the start.
+                // Stentor also responds at the revision just before the start.
                 if seen >= due && !watcher.waits(notification.revision + i64::from(side.version.stentor)) {
                     continue;
                 }

@@ -18,14 +18,15 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Response, Status};
+use tonic::{Extensions, Status};
 
-use super::answer::{Answer, LeaseIds};
 use super::auth::{AuthContent, AuthRequest};
 use super::credentials::{Credentials, Tokens};
 use super::request::Request;
+use super::response::{LeaseIds, Response};
 use crate::client::Client;
-use crate::stream::{Stream, TIMEOUT};
+use crate::stream::{Stream, TIMEOUT, spawn_call};
+use crate::watch::all_keys;
 
 /// Polling interval for an expiring lease.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -92,17 +93,8 @@ impl Side {
     /// The server refuses it.
     pub(crate) async fn observe(&mut self, credentials: Credentials, start_revision: i64) -> Result<()> {
         self.observer = Stream::open_with(&self.client, self.tokens.metadata(credentials)?);
-        let everything = Bytes::from_static(b"\0");
-        self.observer
-            .create(WatchCreateRequest {
-                key: everything.clone(),
-                range_end: everything,
-                start_revision,
-                prev_kv: true,
-                ..WatchCreateRequest::default()
-            })
-            .await?;
-        let created = self.observer.answer().await?;
+        self.observer.create(WatchCreateRequest { prev_kv: true, ..all_keys(start_revision) }).await?;
+        let created = self.observer.confirmation().await?;
         if created.canceled || created.watch_id != 0 {
             bail!("{}: unexpected response to the first watcher: {created:?}", self.version);
         }
@@ -118,69 +110,71 @@ impl Side {
     ///
     /// # Errors
     /// There is no response in time, or a stream breaks. Errors returned by the server are responses.
-    pub(crate) async fn execute(&mut self, credentials: Credentials, request: &Request) -> Result<Answer> {
+    pub(crate) async fn execute(&mut self, credentials: Credentials, request: &Request) -> Result<Response> {
         let to_send = request.with_leases(|id| self.leases.to_server(id));
         let sent = timeout(TIMEOUT * 2, self.send(credentials, to_send)).await;
-        let answer = sent.map_err(|_| anyhow!("no answer")).flatten();
-        let answer = answer.with_context(|| format!("{}, request {request:?}", self.version))?;
-        if let (Request::Grant(grant), Answer::Grant(answer)) = (request, &answer)
+        let response = sent.map_err(|_| anyhow!("no response")).flatten();
+        let response = response.with_context(|| format!("{}, request {request:?}", self.version))?;
+        if let (Request::Grant(grant), Response::Grant(response)) = (request, &response)
             && grant.id == 0
         {
-            self.leases.chose(answer.id);
+            self.leases.chose(response.id);
         }
-        Ok(answer.shared(&self.leases))
+        Ok(response.shared(&self.leases))
     }
 
-    async fn send(&mut self, credentials: Credentials, request: Request) -> Result<Answer> {
+    async fn send(&mut self, credentials: Credentials, request: Request) -> Result<Response> {
         let by = &self.tokens.metadata(credentials)?;
         let Client { kv, lease, maintenance, .. } = &mut self.client;
         Ok(match request {
-            Request::Range(range) => unary(kv.range(with(by, range)), Answer::Range).await,
-            Request::RangeStream(range) => self.range_stream(with(by, range)).await,
-            Request::Put(put) => unary(kv.put(with(by, put)), Answer::Put).await,
-            Request::DeleteRange(delete) => unary(kv.delete_range(with(by, delete)), Answer::DeleteRange).await,
-            Request::Txn(txn) => unary(kv.txn(with(by, txn)), Answer::Txn).await,
-            Request::Compact(compact) => unary(kv.compact(with(by, compact)), Answer::Compact).await,
-            Request::Grant(grant) => unary(lease.lease_grant(with(by, grant)), Answer::Grant).await,
-            Request::Revoke(id) => unary(lease.lease_revoke(with(by, LeaseRevokeRequest { id })), Answer::Revoke).await,
-            Request::TimeToLive(time_to_live) => {
-                unary(lease.lease_time_to_live(with(by, time_to_live)), Answer::TimeToLive).await
+            Request::Range(range) => unary(kv.range(with(by, range)), Response::Range).await,
+            Request::RangeStream(range) => self.range_stream(with(by, range)).await.unwrap_or_else(|s| failed(&s)),
+            Request::Put(put) => unary(kv.put(with(by, put)), Response::Put).await,
+            Request::DeleteRange(delete) => unary(kv.delete_range(with(by, delete)), Response::DeleteRange).await,
+            Request::Txn(txn) => unary(kv.txn(with(by, txn)), Response::Txn).await,
+            Request::Compact(compact) => unary(kv.compact(with(by, compact)), Response::Compact).await,
+            Request::Grant(grant) => unary(lease.lease_grant(with(by, grant)), Response::Grant).await,
+            Request::Revoke(id) => {
+                unary(lease.lease_revoke(with(by, LeaseRevokeRequest { id })), Response::Revoke).await
             }
-            Request::Leases => unary(lease.lease_leases(with(by, LeaseLeasesRequest {})), Answer::Leases).await,
+            Request::TimeToLive(time_to_live) => {
+                unary(lease.lease_time_to_live(with(by, time_to_live)), Response::TimeToLive).await
+            }
+            Request::Leases => unary(lease.lease_leases(with(by, LeaseLeasesRequest {})), Response::Leases).await,
             Request::HashKv(revision) => {
-                unary(maintenance.hash_kv(with(by, HashKvRequest { revision })), Answer::HashKv).await
+                unary(maintenance.hash_kv(with(by, HashKvRequest { revision })), Response::HashKv).await
             }
             Request::KeepAlive(id) => self.renew(credentials, id).await?,
-            Request::Expire(id) => Answer::Expired(self.expire(by, id).await?),
+            Request::Expire(id) => Response::Expired(self.expire(by, id).await?),
             Request::Watch(stream, create) => self.watch(stream, create).await?,
             Request::Cancel(stream, id) => self.cancel(stream, id).await?,
             Request::Progress(stream) => {
                 self.stream(stream)?.progress().await?;
-                Answer::Watch(Vec::new())
+                Response::Watch(Vec::new())
             }
             Request::Nothing(stream) => {
                 self.stream(stream)?.send_empty().await?;
-                Answer::Watch(Vec::new())
+                Response::Watch(Vec::new())
             }
             Request::Reopen(stream) => {
                 let new = Stream::open_with(&self.client, by.clone());
                 *self.stream(stream)? = new;
-                Answer::Watch(Vec::new())
+                Response::Watch(Vec::new())
             }
             Request::Auth(request) => self.auth(by, request).await,
             Request::Manage(call) => match call.send(&mut self.client, by).await {
-                Ok(()) => Answer::Managed,
+                Ok(()) => Response::Managed,
                 Err(status) => failed(&status),
             },
         })
     }
 
-    async fn auth(&mut self, by: &MetadataMap, request: AuthRequest) -> Answer {
+    async fn auth(&mut self, by: &MetadataMap, request: AuthRequest) -> Response {
         let is_login = matches!(request, AuthRequest::Authenticate(_));
-        let mut answer = request.send(&mut self.client.auth, by).await;
+        let mut response = request.send(&mut self.client.auth, by).await;
         let mut token = String::new();
-        if let Ok(answer) = &mut answer
-            && let AuthContent::Token(issued) = &mut answer.content
+        if let Ok(response) = &mut response
+            && let AuthContent::Token(issued) = &mut response.content
             && !issued.is_empty()
         {
             token = std::mem::replace(issued, "issued".to_owned());
@@ -188,31 +182,21 @@ impl Side {
         if is_login {
             self.tokens.add(token);
         }
-        answer.map_or_else(|status| failed(&status), Answer::Auth)
+        response.map_or_else(|status| failed(&status), Response::Auth)
     }
 
-    async fn range_stream(&mut self, range: tonic::Request<RangeRequest>) -> Answer {
-        let mut stream = match self.client.kv.range_stream(range).await {
-            Ok(answer) => answer.into_inner(),
-            Err(status) => return failed(&status),
-        };
+    async fn range_stream(&mut self, range: tonic::Request<RangeRequest>) -> Result<Response, Status> {
+        let mut stream = self.client.kv.range_stream(range).await?.into_inner();
         let mut joined = RangeResponse::default();
-        loop {
-            match stream.message().await {
-                Err(status) => return failed(&status),
-                Ok(None) => return Answer::RangeStream(joined),
-                Ok(Some(chunk)) => {
-                    let chunk = chunk.range_response.unwrap_or_default();
-                    if joined.header.is_some() {
-                        return Answer::Failed { code: -1, text: "a chunk after the one with the header".into() };
-                    }
-                    joined.kvs.extend(chunk.kvs);
-                    joined.header = chunk.header;
-                    joined.count = chunk.count;
-                    joined.more = chunk.more;
-                }
+        while let Some(chunk) = stream.message().await? {
+            if joined.header.is_some() {
+                return Ok(Response::Failed { code: -1, text: "a chunk after the one with the header".into() });
             }
+            let chunk = chunk.range_response.unwrap_or_default();
+            joined.kvs.extend(chunk.kvs);
+            joined = RangeResponse { kvs: joined.kvs, ..chunk };
         }
+        Ok(Response::RangeStream(joined))
     }
 
     /// Grants a lease with the minimum TTL, attaches keys, and waits until they are gone.
@@ -228,9 +212,9 @@ impl Side {
         }
         loop {
             let range = RangeRequest { key: Bytes::from_static(EXPIRING[1]), ..RangeRequest::default() };
-            let answer = self.client.kv.range(with(by, range)).await?.into_inner();
-            if answer.count == 0 {
-                return Ok(answer.header.unwrap_or_default().revision);
+            let response = self.client.kv.range(with(by, range)).await?.into_inner();
+            if response.count == 0 {
+                return Ok(response.header.unwrap_or_default().revision);
             }
             if Instant::now() >= deadline {
                 bail!("lease {id} has not expired");
@@ -239,36 +223,36 @@ impl Side {
         }
     }
 
-    async fn renew(&mut self, credentials: Credentials, id: i64) -> Result<Answer> {
+    async fn renew(&mut self, credentials: Credentials, id: i64) -> Result<Response> {
         let mut stream = match self.keep_alive.take() {
             Some((opened_by, stream)) if opened_by == credentials => stream,
             _ => KeepAlive::open(&self.client, self.tokens.metadata(credentials)?),
         };
-        let answer = stream.renew(id).await?;
+        let response = stream.renew(id).await?;
         // An error ends the stream.
-        if !matches!(answer, Answer::Failed { .. }) {
+        if !matches!(response, Response::Failed { .. }) {
             self.keep_alive = Some((credentials, stream));
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    async fn watch(&mut self, stream: usize, create: WatchCreateRequest) -> Result<Answer> {
+    async fn watch(&mut self, stream: usize, create: WatchCreateRequest) -> Result<Response> {
         let told_later = (1..self.compacted).contains(&create.start_revision);
         let stream = self.stream(stream)?;
         stream.create(create).await?;
-        let mut answers = vec![stream.answer().await?];
-        if told_later && answers.iter().all(|answer| !answer.canceled) {
-            answers.push(stream.answer().await?);
+        let mut responses = vec![stream.confirmation().await?];
+        if told_later && responses.iter().all(|response| !response.canceled) {
+            responses.push(stream.confirmation().await?);
         }
-        Ok(Answer::Watch(answers))
+        Ok(Response::Watch(responses))
     }
 
-    async fn cancel(&mut self, stream: usize, id: i64) -> Result<Answer> {
+    async fn cancel(&mut self, stream: usize, id: i64) -> Result<Response> {
         let stream = self.stream(stream)?;
         let live = stream.is_live(id);
         stream.cancel(id).await?;
-        let answers = if live { vec![stream.answer().await?] } else { Vec::new() };
-        Ok(Answer::Watch(answers))
+        let responses = if live { vec![stream.confirmation().await?] } else { Vec::new() };
+        Ok(Response::Watch(responses))
     }
 
     fn stream(&mut self, stream: usize) -> Result<&mut Stream> {
@@ -289,29 +273,16 @@ fn expiring(lease: i64) -> TxnRequest {
 impl KeepAlive {
     fn open(client: &Client, metadata: MetadataMap) -> KeepAlive {
         let (requests, to_send) = mpsc::channel(16);
-        let (received, responses) = mpsc::unbounded_channel();
         let mut client = client.lease.clone();
-        let request = tonic::Request::from_parts(metadata, Extensions::default(), ReceiverStream::new(to_send));
-        tokio::spawn(async move {
-            let mut stream = match client.lease_keep_alive(request).await {
-                Ok(answer) => answer.into_inner(),
-                Err(status) => return drop(received.send(Err(status))),
-            };
-            while let Some(response) = stream.message().await.transpose() {
-                let ended = response.is_err();
-                if received.send(response).is_err() || ended {
-                    return;
-                }
-            }
-        });
-        KeepAlive { requests, responses }
+        let request = with(&metadata, ReceiverStream::new(to_send));
+        KeepAlive { requests, responses: spawn_call(async move { client.lease_keep_alive(request).await }) }
     }
 
-    async fn renew(&mut self, id: i64) -> Result<Answer> {
+    async fn renew(&mut self, id: i64) -> Result<Response> {
         let sent = self.requests.send(LeaseKeepAliveRequest { id }).await;
         sent.map_err(|_| anyhow!("the keep-alive stream has ended"))?;
         match self.responses.recv().await.context("the keep-alive stream ended without an error")? {
-            Ok(answer) => Ok(Answer::KeepAlive(answer)),
+            Ok(response) => Ok(Response::KeepAlive(response)),
             Err(status) => Ok(failed(&status)),
         }
     }
@@ -322,13 +293,16 @@ pub(super) fn with<T>(metadata: &MetadataMap, message: T) -> tonic::Request<T> {
     tonic::Request::from_parts(metadata.clone(), Extensions::default(), message)
 }
 
-async fn unary<T>(call: impl Future<Output = Result<Response<T>, Status>>, answer: impl FnOnce(T) -> Answer) -> Answer {
+async fn unary<T>(
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+    wrap: impl FnOnce(T) -> Response,
+) -> Response {
     match call.await {
-        Ok(response) => answer(response.into_inner()),
+        Ok(response) => wrap(response.into_inner()),
         Err(status) => failed(&status),
     }
 }
 
-fn failed(status: &Status) -> Answer {
-    Answer::Failed { code: i32::from(status.code()), text: status.message().to_owned() }
+fn failed(status: &Status) -> Response {
+    Response::Failed { code: i32::from(status.code()), text: status.message().to_owned() }
 }

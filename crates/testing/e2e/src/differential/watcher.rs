@@ -1,14 +1,13 @@
 //! Computes the expected events of a watcher from its request and the history.
 
 use bytes::Bytes;
+use stentor_checks::ledger::{is_put, revision_of, selects};
 use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::mvccpb::Event;
-use stentor_proto::mvccpb::event::EventType;
 
 use super::coverage::Coverage;
 use super::differences::{Replay, may_miss};
-use crate::stream::revision_of;
 
 /// An active watcher of a run.
 pub(crate) struct Watcher {
@@ -92,7 +91,7 @@ impl Watcher {
     }
 
     fn count(&self, event: &Event, coverage: &mut Coverage) {
-        coverage.add(if event.r#type == EventType::Put as i32 { "event put" } else { "event delete" });
+        coverage.add(if is_put(event) { "event put" } else { "event delete" });
         if event.prev_kv.is_some() {
             coverage.add("event with prev_kv");
         }
@@ -105,18 +104,8 @@ impl Watcher {
     }
 
     fn matches(&self, event: &Event) -> bool {
-        let Some(pair) = &event.kv else { return false };
-        let filter = if event.r#type == EventType::Put as i32 { 0 } else { 1 };
-        revision_of(event) >= self.start && self.contains(&pair.key) && !self.create.filters.contains(&filter)
-    }
-
-    fn contains(&self, key: &Bytes) -> bool {
-        let first = &self.create.key;
-        match &self.create.range_end[..] {
-            b"" => key == first,
-            b"\0" => key >= first,
-            end => key >= first && key[..] < *end,
-        }
+        let is_selected = event.kv.as_ref().is_some_and(|pair| selects(&self.create, &pair.key, is_put(event)));
+        is_selected && revision_of(event) >= self.start
     }
 
     /// Returns an expected event for a server that has compacted this far.

@@ -11,7 +11,7 @@ use stentor_proto::etcdserverpb::RangeRequest;
 
 use super::control::Control;
 use super::{FAILPOINT_TIMEOUT, Options, Work, check_end, work_for};
-use crate::crash::Report;
+use crate::report::Report;
 
 /// Keep a short log, so that lagging members need a snapshot.
 const FLAGS: [&str; 2] = ["--snapshot-count=50", "--snapshot-catchup-entries=20"];
@@ -34,7 +34,7 @@ fn pair(number: u64) -> (String, String) {
 /// Kills a member at each of these failpoints.
 pub(super) async fn run(options: &Options, points: &[String], report: &mut Report) -> Result<()> {
     let mut cluster = Processes::new(&options.server, 3, &FLAGS)?;
-    let controls = cluster.servers.iter_mut().map(Control::of).collect::<Result<_>>()?;
+    let controls = cluster.servers.iter_mut().map(Control::of).collect();
     let mut trial = Trial { cluster: cluster.start()?, controls, written: 0 };
     for point in points {
         let reached = match work_for(point) {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use stentor_harness::process::Server;
 
-use crate::crash::Report;
+use crate::report::Report;
 
 /// Time after which a failpoint counts as unreachable.
 const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(60);

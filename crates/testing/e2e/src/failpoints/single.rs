@@ -2,19 +2,19 @@
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use stentor_checks::random::Random;
 use stentor_harness::process::Server;
 use stentor_proto::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest, RangeRequest,
+    DefragmentRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest, RangeRequest,
 };
 use tonic::{Code, Status};
 
 use super::control::Control;
 use super::{Options, Work, check_end, work_for};
 use crate::client::Client;
-use crate::crash::journal::Journal;
-use crate::crash::{Report, after, load, store};
+use crate::crash::load::{Load, Shared};
+use crate::crash::{prepare, restart_and_check};
+use crate::report::Report;
 
 /// Number of revisions written before a failpoint is enabled.
 const MIN_REVISIONS: i64 = 50;
@@ -25,79 +25,55 @@ const UNCOMPACTED_REVISIONS: i64 = 20;
 
 /// Kills the server at each failpoint that a single server reaches. Returns the others.
 pub(super) async fn run(options: &Options, report: &mut Report) -> Result<Vec<String>> {
-    let mut rng = StdRng::seed_from_u64(options.seed);
+    let mut random = Random::new(options.seed);
     let mut server = Server::start(&options.server, &[])?;
-    let control = Control::of(&mut server)?;
+    let control = Control::of(&mut server);
     server.restart()?;
     let points = control.names().context("the server must be built with failpoints")?;
     ensure!(!points.is_empty(), "the server has no failpoints");
     report.add("failpoints", points.len());
-    let mut journal = Journal::default();
-    load::fill(&mut Client::connect(&server.endpoint()).await?, &mut journal).await?;
+    let mut observed = prepare(&server).await?;
     let (alone, rest): (Vec<_>, Vec<_>) =
         points.into_iter().partition(|point| !matches!(work_for(point), Work::Replicate | Work::Lag));
-    for (round, point) in (0..).zip(&alone) {
-        one(&mut server, &control, &mut journal, report, (round, rng.random(), point))
-            .await
-            .with_context(|| format!("seed {}, {point}", options.seed))?;
+    for point in &alone {
+        let context = || format!("seed {}, {point}", options.seed);
+        let load = Load::start(&server.endpoint(), observed, random.next()).await?;
+        crash_at(point, &mut server, &control, &load).await.with_context(context)?;
+        observed = restart_and_check(&mut server, load, report).await.with_context(context)?;
+        remove_learners(&mut Client::connect(&server.endpoint()).await?).await.with_context(context)?;
         report.add("crashes at a failpoint", 1);
     }
     Ok(rest)
 }
 
-async fn one(
-    server: &mut Server,
-    control: &Control,
-    journal: &mut Journal,
-    report: &mut Report,
-    (round, seed, point): (u64, u64, &str),
-) -> Result<()> {
-    let mut client = Client::connect(&server.endpoint()).await?;
-    let before = store::revision(&mut client).await?;
-    let load = load::start(&server.endpoint(), round, seed).await?;
+async fn crash_at(point: &str, server: &mut Server, control: &Control, load: &Load) -> Result<()> {
+    let client = Client::connect(&server.endpoint()).await?;
+    let before = client.revision().await?;
     // Wait for some acknowledged writes.
-    while store::revision(&mut client).await? < before + MIN_REVISIONS {}
+    while client.revision().await? < before + MIN_REVISIONS {}
     control.set(point, "panic")?;
-    let work = tokio::spawn(read_until_end(client, work_for(point)));
+    let work = tokio::spawn(work_until_end(client, load.shared.clone(), work_for(point)));
     check_end(point, server).await?;
-    let compacted = work.await?;
-    after(server, journal, report, load.finish().await?, compacted).await?;
-    remove_learners(&mut Client::connect(&server.endpoint()).await?).await
+    Ok(work.await?)
 }
 
-/// Works until the server is gone. Returns the highest revision acknowledged as compacted.
-async fn read_until_end(mut client: Client, work: Work) -> i64 {
-    let mut compacted = 0;
+/// Works until the server is gone.
+async fn work_until_end(mut client: Client, shared: Shared, work: Work) {
     loop {
         let done = match work {
-            Work::Compact => compact(&mut client, &mut compacted).await,
+            Work::Compact => shared.compact(&mut client, shared.revision() - UNCOMPACTED_REVISIONS, true).await,
             Work::Defragment => client.maintenance.defragment(DefragmentRequest {}).await.map(drop),
             Work::Stream => stream(&mut client).await,
             Work::Members => change_members(&mut client).await,
             // The load is sufficient.
-            Work::Writes | Work::Replicate | Work::Lag => return 0,
+            Work::Writes | Work::Replicate | Work::Lag => return,
         };
         if let Err(status) = done
             && matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
         {
-            return compacted;
+            return;
         }
     }
-}
-
-async fn compact(client: &mut Client, compacted: &mut i64) -> Result<(), Status> {
-    let revision = store::revision(client).await? - UNCOMPACTED_REVISIONS;
-    if revision <= *compacted {
-        // Writers continue.
-        return Ok(());
-    }
-    match client.kv.compact(CompactionRequest { revision, physical: true }).await {
-        Ok(_) => *compacted = revision,
-        // Another task has compacted a later revision.
-        Err(status) if status.code() == Code::OutOfRange => {}
-        Err(status) => return Err(status),
-    }
-    Ok(())
 }
 
 async fn stream(client: &mut Client) -> Result<(), Status> {

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 
 use super::members::Trial;
-use crate::crash::Report;
+use crate::report::Report;
 
 /// Failpoint before the log is synced.
 const SYNC: &str = "walBeforeSync";

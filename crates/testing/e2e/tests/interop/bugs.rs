@@ -43,15 +43,15 @@ fn watch_of(key: &str, start_revision: i64) -> WatchCreateRequest {
 
 impl TestServer {
     async fn put(&mut self, key: &str, value: &str) -> Result<i64> {
-        let answer = self.client.kv.put(put_of(key, value)).await?.into_inner();
-        Ok(answer.header.context("no header")?.revision)
+        let response = self.client.kv.put(put_of(key, value)).await?.into_inner();
+        Ok(response.header.context("no header")?.revision)
     }
 
     async fn delete(&mut self, key: &str) -> Result<i64> {
         let delete = DeleteRangeRequest { key: key.to_owned().into(), ..DeleteRangeRequest::default() };
-        let answer = self.client.kv.delete_range(delete).await?.into_inner();
-        ensure!(answer.deleted == 1, "{key} didn't exist");
-        Ok(answer.header.context("no header")?.revision)
+        let response = self.client.kv.delete_range(delete).await?.into_inner();
+        ensure!(response.deleted == 1, "{key} didn't exist");
+        Ok(response.header.context("no header")?.revision)
     }
 
     async fn compact(&mut self, revision: i64) -> Result<()> {
@@ -68,7 +68,7 @@ impl TestServer {
     async fn watch(&self, create: WatchCreateRequest) -> Result<(Stream, i64)> {
         let mut stream = Stream::open(&self.client);
         stream.create(create).await?;
-        let created = stream.answer().await?;
+        let created = stream.confirmation().await?;
         ensure!(created.created && !created.canceled, "{created:?}");
         Ok((stream, created.watch_id))
     }
@@ -96,12 +96,12 @@ async fn etcd_14296_a_refused_watch_carries_id_minus_1() -> Result<()> {
     let empty = WatchCreateRequest { range_end: Bytes::from_static(b"a"), ..watch_of("b", 0) };
     let duplicate = WatchCreateRequest { watch_id: 7, ..watch_of("a", 0) };
     stream.create(duplicate.clone()).await?;
-    assert_eq!(stream.answer().await?.watch_id, 7);
+    assert_eq!(stream.confirmation().await?.watch_id, 7);
     for refused in [empty, watch_of("a", -1), duplicate] {
         stream.create(refused.clone()).await?;
-        let answer = stream.answer().await?;
-        assert_eq!((answer.watch_id, answer.created, answer.canceled), (-1, true, true), "{refused:?}");
-        assert!(!answer.cancel_reason.is_empty(), "{refused:?}");
+        let response = stream.confirmation().await?;
+        assert_eq!((response.watch_id, response.created, response.canceled), (-1, true, true), "{refused:?}");
+        assert!(!response.cancel_reason.is_empty(), "{refused:?}");
     }
     assert!(stream.is_live(0));
     Ok(())
@@ -235,9 +235,9 @@ async fn etcd_20693_a_negative_start_harms_no_other_watcher() -> Result<()> {
     stream.create(watch_of("a", 2)).await?;
     stream.create(watch_of("a", -1)).await?;
     stream.create(watch_of("a", 50)).await?;
-    let answers = [stream.answer().await?, stream.answer().await?, stream.answer().await?];
-    assert_eq!(answers.clone().map(|answer| answer.watch_id), [0, -1, 1]);
-    assert_eq!(answers[1].cancel_reason, EtcdError::Compacted.text());
+    let responses = [stream.confirmation().await?, stream.confirmation().await?, stream.confirmation().await?];
+    assert_eq!(responses.clone().map(|response| response.watch_id), [0, -1, 1]);
+    assert_eq!(responses[1].cancel_reason, EtcdError::Compacted.text());
     for (id, count) in [(0, last - 1), (1, last - 49)] {
         stream.await_revision(id, last).await?;
         assert_eq!(stream.events(id).len() as i64, count);
@@ -259,20 +259,20 @@ async fn etcd_21174_compaction_cancels_each_watcher_once() -> Result<()> {
         stream.create(watch_of("a", 3)).await?;
     }
     while cancelled.len() < WATCHERS {
-        let answer = stream.answer().await?;
-        if answer.created {
-            assert!(created.insert(answer.watch_id), "created twice: {answer:?}");
+        let response = stream.confirmation().await?;
+        if response.created {
+            assert!(created.insert(response.watch_id), "created twice: {response:?}");
         } else {
-            assert_eq!((answer.canceled, answer.compact_revision), (true, 15));
+            assert_eq!((response.canceled, response.compact_revision), (true, 15));
             assert!(
-                created.contains(&answer.watch_id) && cancelled.insert(answer.watch_id),
-                "cancelled twice: {answer:?}"
+                created.contains(&response.watch_id) && cancelled.insert(response.watch_id),
+                "cancelled twice: {response:?}"
             );
         }
     }
     // Repeated cancellations would arrive before the response to this request.
     stream.create(watch_of("a", 0)).await?;
-    let next = stream.answer().await?;
+    let next = stream.confirmation().await?;
     assert!(next.created, "{next:?}");
     let last = tested.put("a", "live").await?;
     stream.await_revision(next.watch_id, last).await
@@ -291,11 +291,11 @@ async fn etcd_20590_no_keep_alive_succeeds_after_the_revoke() -> Result<()> {
         }
         let mut client = tested.client.lease.clone();
         let renewals = async {
-            let mut answers = client.lease_keep_alive(ReceiverStream::new(to_send)).await?.into_inner();
+            let mut responses = client.lease_keep_alive(ReceiverStream::new(to_send)).await?.into_inner();
             let mut seen = Vec::new();
             for _ in 0..32 {
-                let answer = answers.message().await?.context("the keep-alive stream ended")?;
-                seen.push((answer.header.context("no header")?.revision, answer.ttl));
+                let response = responses.message().await?.context("the keep-alive stream ended")?;
+                seen.push((response.header.context("no header")?.revision, response.ttl));
             }
             anyhow::Ok(seen)
         };
@@ -373,9 +373,9 @@ async fn ignore_value_after_a_delete_does_not_crash_the_server() -> Result<()> {
         DeleteRangeRequest { key: Bytes::from_static(b"k"), range_end: Bytes::from_static(b"\0"), prev_kv: false };
     let ignoring = PutRequest { ignore_value: true, ..put_of("k", "") };
     // The server may accept or refuse the transaction, but must not apply half of it.
-    let answer = tested.client.kv.txn(ops([Op::RequestDeleteRange(from_key), Op::RequestPut(ignoring)])).await;
+    let response = tested.client.kv.txn(ops([Op::RequestDeleteRange(from_key), Op::RequestPut(ignoring)])).await;
     let value = tested.value("k").await?;
-    match answer {
+    match response {
         Ok(_) => assert_ne!(value, Some(Bytes::from_static(b"1"))),
         Err(_) => assert_eq!(value, Some(Bytes::from_static(b"1"))),
     }

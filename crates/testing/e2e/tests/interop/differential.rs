@@ -32,7 +32,7 @@ async fn against(reference: Release, auth: bool, postgres: Option<PathBuf>) -> R
 }
 
 #[tokio::test]
-async fn answers_and_events_match_etcd() -> Result<()> {
+async fn responses_and_events_match_etcd() -> Result<()> {
     for release in Release::since_or_skip(35) {
         against(release.clone(), false, None).await.with_context(|| format!("{release:?}"))?;
     }
@@ -40,14 +40,14 @@ async fn answers_and_events_match_etcd() -> Result<()> {
 }
 
 #[tokio::test]
-async fn answers_and_events_match_etcd_with_authentication() -> Result<()> {
+async fn responses_and_events_match_etcd_with_authentication() -> Result<()> {
     // Older releases treat tokens differently, and these differences are not listed.
     let Some(release) = Release::since_or_skip(37).pop() else { return Ok(()) };
     against(release, true, None).await
 }
 
 #[tokio::test]
-async fn answers_and_events_match_etcd_on_postgresql() -> Result<()> {
+async fn responses_and_events_match_etcd_on_postgresql() -> Result<()> {
     let (Some(release), Some(postgresql)) = (Release::since_or_skip(35).pop(), programs::postgresql_or_skip()) else {
         return Ok(());
     };

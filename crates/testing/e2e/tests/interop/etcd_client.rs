@@ -54,10 +54,10 @@ async fn leases_are_granted_renewed_and_revoked() -> Result<()> {
     let (_server, mut client) = start().await?;
     let id = client.lease_grant(60, None).await?.id();
     client.put("held", "x", Some(PutOptions::new().with_lease(id))).await?;
-    let (mut keeper, mut answers) = client.lease_keep_alive(id).await?;
+    let (mut keeper, mut responses) = client.lease_keep_alive(id).await?;
     for _ in 0..3 {
         keeper.keep_alive().await?;
-        assert_eq!(answers.message().await?.context("the stream ended")?.ttl(), 60);
+        assert_eq!(responses.message().await?.context("the stream ended")?.ttl(), 60);
     }
     let left = client.lease_time_to_live(id, Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
     assert_eq!((left.granted_ttl(), left.keys()), (60, &[b"held".to_vec()][..]));

@@ -231,7 +231,7 @@ fn performance_checks_remove_their_keys() -> Result<()> {
     let Some(release) = Release::newest_or_skip() else { return Ok(()) };
     let server = Server::start(programs::stentor(), &[])?;
     let tool = Tool::new(&release.etcdctl, &server.endpoint());
-    // Its verdict depends on the machine.
+    // Its result depends on the machine.
     tool.run_with(&["check", "perf", "--load=s"], "");
     tool.prints(&["get", "/etcdctl-check-perf/", "--prefix", "--keys-only"], "")
 }

@@ -116,9 +116,9 @@ impl Node {
         let status = async {
             let mut connection = TcpStream::connect(("127.0.0.1", self.api_port)).await?;
             connection.write_all(format!("GET /{role} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-            let mut answer = String::new();
-            connection.read_to_string(&mut answer).await?;
-            anyhow::Ok(answer.split(' ').nth(1) == Some("200"))
+            let mut response = String::new();
+            connection.read_to_string(&mut response).await?;
+            anyhow::Ok(response.split(' ').nth(1) == Some("200"))
         };
         matches!(timeout(stream::TIMEOUT, status).await, Ok(Ok(true)))
     }

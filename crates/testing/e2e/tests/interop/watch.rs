@@ -51,7 +51,7 @@ fn line(response: &WatchResponse) -> String {
         // etcd's header is 0 when compaction cancels a watcher.
         (false, true, _) if *compact_revision != 0 => format!("{watch_id} compacted {compact_revision}"),
         (false, true, _) => format!("{watch_id} canceled @{revision} {cancel_reason}"),
-        (false, false, true) => format!("{watch_id} note @{revision}"),
+        (false, false, true) => format!("{watch_id} notification @{revision}"),
         _ => format!("{watch_id}: {}", events.iter().map(format_event).collect::<Vec<_>>().join(", ")),
     }
 }
@@ -72,7 +72,7 @@ impl Side {
         // Use a separate task, since etcd sends no headers before its first response.
         tokio::spawn(async move {
             let mut stream = match watch.watch(UnboundedReceiverStream::new(to_send)).await {
-                Ok(answer) => answer.into_inner(),
+                Ok(response) => response.into_inner(),
                 Err(status) => return drop(received.send(Err(status))),
             };
             while let Some(response) = stream.message().await.transpose() {
@@ -308,9 +308,15 @@ async fn periodic_progress(side: &mut Side) -> Result<()> {
     side.put("other", "v").await?;
     let mut reported = 0;
     while reported < 2 {
-        let note = side.response().await?;
-        ensure!(note.watch_id == 1 && note.events.is_empty() && !note.created && !note.canceled, "{note:?}");
-        reported = note.header.unwrap_or_default().revision;
+        let notification = side.response().await?;
+        ensure!(
+            notification.watch_id == 1
+                && notification.events.is_empty()
+                && !notification.created
+                && !notification.canceled,
+            "{notification:?}"
+        );
+        reported = notification.header.unwrap_or_default().revision;
     }
     side.recorded.push(format!("told {reported}"));
     Ok(())

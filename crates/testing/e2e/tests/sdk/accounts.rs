@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use stentor_client::admin::Permission;
-use stentor_client::{Client, Error, ErrorKind, KeyRange, Secret};
-use stentor_e2e::stream::TIMEOUT;
+use stentor_client::{Client, Error, ErrorKind, KeyRange, Revision, Secret, WatchEvents};
 use stentor_harness::network::Proxy;
 use stentor_harness::process::Server;
 use stentor_harness::programs::Version;
 
-use super::fixture::within;
+use crate::common::fixture::{TIMEOUT, within};
 
 const ROOT: &str = "root";
 const ROOT_PASSWORD: &str = "secret";
@@ -156,4 +155,45 @@ async fn watches_survive_a_changed_password(binary: &Path) -> Result<()> {
     Ok(())
 }
 
-with_each_server!(users_and_roles_work, watches_survive_a_changed_password);
+/// Writes a key and checks that its watches receive exactly that.
+async fn writes_arrive(client: &Client, watches: &mut [WatchEvents]) -> Result<()> {
+    // A read is repeated after a broken connection, unlike a write.
+    client.get("/a").await?;
+    let mut written: Vec<Revision> = Vec::new();
+    for value in ["1", "2", "3"] {
+        written.push(client.put("/a", value).await?);
+    }
+    for (number, events) in watches.iter_mut().enumerate() {
+        for revision in &written {
+            let event = within(&format!("revision {revision} for watch {number}"), events.next())
+                .await?
+                .context("the watch has ended")??;
+            ensure!(event.revision() == *revision, "received {event:?} instead of revision {revision}");
+        }
+    }
+    Ok(())
+}
+
+async fn watches_survive_lost_tokens(binary: &Path) -> Result<()> {
+    let (mut server, root) = start(binary).await?;
+    enable(&root).await?;
+    let client = log_in(&server.endpoint(), ROOT, ROOT_PASSWORD).await?;
+    let mut watches = vec![client.watch(KeyRange::key("/a")).await?.into_events()];
+    writes_arrive(&client, &mut watches).await?;
+    for by_restart in [false, true, false, true] {
+        if by_restart {
+            // Tokens exist only in memory.
+            server.restart()?;
+        } else {
+            // Setting even the same password invalidates the user's tokens.
+            let other = log_in(&server.endpoint(), ROOT, ROOT_PASSWORD).await?;
+            other.user_change_password(ROOT, ROOT_PASSWORD).await?;
+        }
+        writes_arrive(&client, &mut watches).await?;
+        watches.push(client.watch(KeyRange::key("/a")).await?.into_events());
+        writes_arrive(&client, &mut watches).await?;
+    }
+    Ok(())
+}
+
+with_each_server!(users_and_roles_work, watches_survive_a_changed_password, watches_survive_lost_tokens);

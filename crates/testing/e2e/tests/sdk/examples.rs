@@ -8,7 +8,8 @@ use anyhow::{Context, Result, ensure};
 use stentor_client::{Client, Entry, KeyRange, Snapshot};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::fixture::{Fixture, at, within};
+use super::process::Fixture;
+use crate::common::fixture::{at, within};
 
 #[path = "../../../../client/examples/config.rs"]
 mod config;

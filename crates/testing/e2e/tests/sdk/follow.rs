@@ -1,63 +1,23 @@
 //! `follow` with real servers: the client's property test, and the traffic that a gap costs.
 
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use stentor_client::{Client, Follow, KeyRange, Update};
-use stentor_e2e::stream::TIMEOUT;
-use stentor_harness::network::Mode;
 use stentor_harness::programs::{self, Release};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::fixture::{Fixture, at, until, within};
-
-#[path = "../../../../client/tests/follow/model.rs"]
-mod model;
-
-/// Name of the copy of the data directory.
-const COPY: &str = "old-data";
-
-fn copy_directory(from: &Path, to: &Path) -> Result<()> {
-    ensure!(Command::new("cp").arg("-Rp").args([from, to]).status()?.success(), "can't copy {}", from.display());
-    Ok(())
-}
-
-#[allow(clippy::unwrap_used)]
-impl model::Store for Fixture {
-    fn follower(&self) -> Client {
-        self.client.clone()
-    }
-
-    fn writer(&self) -> Client {
-        Client::builder([self.server.endpoint()]).call_timeout(TIMEOUT).build().unwrap()
-    }
-
-    async fn disconnect(&mut self) {
-        self.proxies.iter().for_each(|proxy| proxy.set(Mode::Down));
-        until("no connection", || self.proxies.iter().all(|proxy| proxy.connections() == 0)).await.unwrap();
-    }
-
-    fn reconnect(&mut self) {
-        self.proxies.iter().for_each(|proxy| proxy.set(Mode::Open));
-    }
-
-    async fn roll_back(&mut self) {
-        self.server.kill();
-        std::fs::remove_dir_all(self.server.data_dir()).unwrap();
-        copy_directory(&self.server.path(COPY), &self.server.data_dir()).unwrap();
-        self.server.restart().unwrap();
-    }
-}
+use super::process::{Fixture, Process};
+use crate::common::fixture::{TIMEOUT, at, within};
+use crate::common::model;
 
 async fn updates_add_up_to_the_store(binary: &Path) -> Result<()> {
-    let mut fixture = Fixture::start(binary).await?;
-    fixture.server.stop().await?;
-    copy_directory(&fixture.server.data_dir(), &fixture.server.path(COPY))?;
-    fixture.server.restart()?;
+    let mut server = Process::start(binary)?;
+    server.save_data().await?;
+    let mut fixture = Fixture::new(server).await?;
     let mut reached = model::Reached::new();
     model::run(&mut fixture, 1, 20, &mut reached).await;
     model::check_coverage(&reached);
@@ -110,22 +70,22 @@ async fn count_updates(follow: &mut Follow) -> Result<[usize; 3]> {
 async fn measure_a_gap(binary: &Path, thousands: usize) -> Result<()> {
     let key = |n: usize| format!("/k/{n:037}");
     let mut fixture = Fixture::start(binary).await?;
-    let writer = model::Store::writer(&fixture);
+    let writer = fixture.direct_client()?;
     let value = bytes::Bytes::from("a".repeat(2048));
     writer.put_all((0..thousands * 1000).map(|n| (key(n), value.clone()))).await?;
     let bytes = Arc::new(AtomicUsize::new(0));
-    let mut follow = counting_client(fixture.proxies[0].endpoint(), bytes.clone())?.follow(KeyRange::prefix("/k/"));
+    let mut follow =
+        counting_client(fixture.server.proxies[0].endpoint(), bytes.clone())?.follow(KeyRange::prefix("/k/"));
     assert_eq!(count_updates(&mut follow).await?, [0, thousands * 1000, 0]);
     let list = bytes.swap(0, Ordering::Relaxed);
-    let changes = async |fixture: &mut Fixture| {
-        let mut last = 0;
-        for n in 0..thousands {
-            fixture.delete(&key(n * 1000 + 500)).await?;
-            last = fixture.put(&key(n * 1000), &"b".repeat(2048)).await?;
-        }
-        Ok(writer.compact(at(last)).await?)
-    };
-    fixture.cut_off(changes).await?;
+    fixture.disconnect().await?;
+    let mut last = 0;
+    for n in 0..thousands {
+        fixture.delete(&key(n * 1000 + 500)).await?;
+        last = fixture.put(&key(n * 1000), &"b".repeat(2048)).await?;
+    }
+    writer.compact(at(last)).await?;
+    fixture.reconnect();
     assert_eq!(count_updates(&mut follow).await?, [1, thousands, thousands]);
     let gap = bytes.load(Ordering::Relaxed);
     println!("{}: {list} bytes for the list, {gap} for the gap", binary.display());

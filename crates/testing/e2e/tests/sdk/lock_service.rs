@@ -12,11 +12,13 @@ use stentor_proto::v3electionpb::{
 use stentor_proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Code, Status};
 
-use super::fixture::{Fixture, within};
+use super::process::Fixture;
+use crate::common::fixture::within;
+use crate::common::locks::queued;
 
 async fn lock(direct: &Direct, lease: i64) -> Result<String, Status> {
-    let answer = direct.lock.clone().lock(LockRequest { name: "/l".into(), lease }).await?.into_inner();
-    Ok(String::from_utf8_lossy(&answer.key).into_owned())
+    let response = direct.lock.clone().lock(LockRequest { name: "/l".into(), lease }).await?.into_inner();
+    Ok(String::from_utf8_lossy(&response.key).into_owned())
 }
 
 async fn unlock(direct: &Direct, key: &str) -> Result<(), Status> {
@@ -25,8 +27,8 @@ async fn unlock(direct: &Direct, key: &str) -> Result<(), Status> {
 
 async fn campaign(direct: &Direct, lease: i64, value: &str) -> Result<LeaderKey, Status> {
     let request = CampaignRequest { name: "/e".into(), lease, value: value.to_owned().into() };
-    let answer = direct.election.clone().campaign(request).await?.into_inner();
-    answer.leader.ok_or_else(|| Status::internal("no leader in the answer"))
+    let response = direct.election.clone().campaign(request).await?.into_inner();
+    response.leader.ok_or_else(|| Status::internal("no leader in the response"))
 }
 
 async fn proclaim(direct: &Direct, leader: Option<LeaderKey>, value: &str) -> Result<(), Status> {
@@ -49,42 +51,32 @@ fn refused<T>(result: Result<T, Status>, text: &str) -> Result<()> {
     Ok(())
 }
 
-async fn grant(fixture: &mut Fixture, ids: std::ops::RangeInclusive<i64>) -> Result<()> {
+async fn grant(direct: &Direct, ids: std::ops::RangeInclusive<i64>) -> Result<()> {
     for id in ids {
-        fixture.direct.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
+        direct.lease.clone().lease_grant(LeaseGrantRequest { id, ttl: 600 }).await?;
     }
     Ok(())
 }
 
-/// Waits until `count` keys are in the queue of the lock.
-async fn queued(fixture: &Fixture, count: usize) -> Result<()> {
-    let waiting = async {
-        while fixture.client.list(stentor_client::KeyRange::prefix("/l/")).await?.pairs().len() != count {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-        anyhow::Ok(())
-    };
-    within("keys in the queue", waiting).await?
-}
-
 async fn locks_are_shared_with_our_client(binary: &Path) -> Result<()> {
-    let mut fixture = Fixture::start(binary).await?;
-    grant(&mut fixture, 1..=3).await?;
-    refused(lock(&fixture.direct, 99).await, EtcdError::LeaseNotFound.text())?;
-    refused(unlock(&fixture.direct, "").await, EtcdError::EmptyKey.text())?;
-    unlock(&fixture.direct, "missing").await?;
-    assert_eq!(lock(&fixture.direct, 1).await?, "/l/1");
-    assert_eq!(lock(&fixture.direct, 1).await?, "/l/1", "the lease holds the lock already");
+    let fixture = Fixture::start(binary).await?;
+    let direct = Direct::connect(&fixture.server.process.endpoint()).await?;
+    grant(&direct, 1..=3).await?;
+    refused(lock(&direct, 99).await, EtcdError::LeaseNotFound.text())?;
+    refused(unlock(&direct, "").await, EtcdError::EmptyKey.text())?;
+    unlock(&direct, "missing").await?;
+    assert_eq!(lock(&direct, 1).await?, "/l/1");
+    assert_eq!(lock(&direct, 1).await?, "/l/1", "the lease holds the lock already");
 
     // Order in the queue: the service, our client, the service.
     let ours = tokio::spawn(fixture.client.lock("/l").into_future());
-    queued(&fixture, 2).await?;
+    queued(&fixture.client, "/l/", 2).await?;
     let last = tokio::spawn({
-        let direct = fixture.direct.clone();
+        let direct = direct.clone();
         async move { lock(&direct, 2).await }
     });
-    queued(&fixture, 3).await?;
-    unlock(&fixture.direct, "/l/1").await?;
+    queued(&fixture.client, "/l/", 3).await?;
+    unlock(&direct, "/l/1").await?;
     let guard = within("the lock", ours).await???;
     ensure!(!last.is_finished(), "only one client holds the lock");
     guard.unlock().await?;
@@ -92,21 +84,21 @@ async fn locks_are_shared_with_our_client(binary: &Path) -> Result<()> {
 
     // A caller that gives up leaves the queue.
     let given_up = tokio::spawn({
-        let direct = fixture.direct.clone();
+        let direct = direct.clone();
         async move { lock(&direct, 3).await }
     });
-    queued(&fixture, 2).await?;
+    queued(&fixture.client, "/l/", 2).await?;
     given_up.abort();
-    queued(&fixture, 1).await?;
-    fixture.direct.lease.lease_revoke(LeaseRevokeRequest { id: 2 }).await?;
-    assert_eq!(lock(&fixture.direct, 3).await?, "/l/3");
+    queued(&fixture.client, "/l/", 1).await?;
+    direct.lease.clone().lease_revoke(LeaseRevokeRequest { id: 2 }).await?;
+    assert_eq!(lock(&direct, 3).await?, "/l/3");
     Ok(())
 }
 
 async fn elections_are_shared_with_our_client(binary: &Path) -> Result<()> {
-    let mut fixture = Fixture::start(binary).await?;
-    grant(&mut fixture, 1..=2).await?;
-    let direct = fixture.direct.clone();
+    let fixture = Fixture::start(binary).await?;
+    let direct = Direct::connect(&fixture.server.process.endpoint()).await?;
+    grant(&direct, 1..=2).await?;
     refused(leader(&direct).await, "election: no leader")?;
     refused(campaign(&direct, 99, "x").await, EtcdError::LeaseNotFound.text())?;
     refused(proclaim(&direct, None, "x").await, "\"leader\" field must be provided")?;

@@ -1,14 +1,10 @@
-//! Tests `stentor-client` with Stentor and each available etcd while servers are killed and disconnected. Every watch
-//! must deliver the store's history, or end with the right error.
+//! Tests of `stentor-client` that need processes of Stentor or etcd. [`common`](crate::common) has the others.
 
 mod accounts;
-mod auth;
-mod breaks;
-mod ends;
 mod examples;
-mod fixture;
 mod follow;
+mod half_open;
 mod lock_service;
 mod locks;
-mod reflector;
+pub(crate) mod process;
 mod thousands;

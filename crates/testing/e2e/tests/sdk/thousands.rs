@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use stentor_client::KeyRange;
 use stentor_harness::programs;
 
-use super::fixture::{Fixture, Reader, at};
+use super::process::Fixture;
 
 const WATCHES: usize = 10_000;
 /// Maximum number of connections for all watches.
@@ -20,18 +20,13 @@ const RECONNECTS: u64 = 2 * CONNECTIONS as u64;
 async fn ten_thousand_watches_survive_a_restart() -> Result<()> {
     let mut fixture = Fixture::start(programs::stentor()).await?;
     let begin = fixture.put("/w", "0").await?;
-    let client = &fixture.client;
     // Starts them at once, so that the client has to queue them.
-    let start = async |number| {
-        let range = KeyRange::interval("/w", format!("/x{number}"));
-        let watch = client.watch(range).after(at(begin)).prev_kv().notices().progress().await?;
-        anyhow::Ok(Reader::new(watch, begin))
-    };
+    let start = |number| fixture.watch(KeyRange::interval("/w", format!("/x{number}")), begin);
     let mut readers = try_join_all((0..WATCHES).map(start)).await?;
-    let connections: usize = fixture.proxies.iter().map(|proxy| proxy.connections()).sum();
+    let connections: usize = fixture.links.iter().map(|link| link.connections()).sum();
     ensure!(connections <= CONNECTIONS, "{connections} connections");
 
-    let accepted = |fixture: &Fixture| fixture.proxies.iter().map(|proxy| proxy.accepted()).sum::<u64>();
+    let accepted = |fixture: &Fixture| fixture.links.iter().map(|link| link.accepted()).sum::<u64>();
     let before = accepted(&fixture);
     fixture.kill_and_restart().await?;
     let ready = Instant::now();

@@ -10,7 +10,7 @@ use stentor_proto::etcdserverpb::{
     LeaseGrantRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, watch_request,
 };
 use stentor_server::config::Config;
-use stentor_server::instance::Instance;
+use stentor_server::member::Member;
 use stentor_transport::MemoryPort;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -28,14 +28,14 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fn decode(bytes: &[u8]) -> Outcome {
     let panics = crate::panics();
-    let answer = match tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build() {
+    let response = match tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build() {
         Ok(runtime) => runtime.block_on(exchange(bytes)),
         Err(e) => unreachable!("no runtime: {e}"),
     };
     // A panic in a task doesn't end the process, so count it.
     assert_eq!(crate::panics(), panics, "the server has panicked");
-    match answer {
-        Ok(answer) if is_answered(&answer) => Outcome::Accepted,
+    match response {
+        Ok(response) if has_response(&response) => Outcome::Accepted,
         Ok(_) => Outcome::Refused,
         Err(e) => unreachable!("the server fails to start: {e}"),
     }
@@ -54,29 +54,29 @@ async fn exchange(bytes: &[u8]) -> io::Result<Vec<u8>> {
         workers: Workers::Tasks,
         ..Environment::system()
     };
-    let server = Instance::new(storage, &config, environment).map_err(|e| failed(&e))?;
+    let server = Member::new(storage, &config, environment).map_err(|e| failed(&e))?;
     let port = MemoryPort::with_buffer(PIPE_BYTES);
     server.serve_clients(port.listen());
-    server.member.set_serving().await;
+    server.set_serving().await;
     let mut client = port.connect()?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // The server closes the connection if it can't read the data.
     let _ = client.write_all(bytes).await;
-    while let Ok(Ok(1..)) = tokio::time::timeout(IDLE_TIME, client.read_buf(&mut answer)).await {}
-    Ok(answer)
+    while let Ok(Ok(1..)) = tokio::time::timeout(IDLE_TIME, client.read_buf(&mut response)).await {}
+    Ok(response)
 }
 
 /// Returns whether the server understood a request: a successful HTTP/1.1 response, or HTTP/2 headers.
-fn is_answered(mut answer: &[u8]) -> bool {
-    if answer.starts_with(b"HTTP/1.1") {
-        return answer.starts_with(b"HTTP/1.1 2");
+fn has_response(mut response: &[u8]) -> bool {
+    if response.starts_with(b"HTTP/1.1") {
+        return response.starts_with(b"HTTP/1.1 2");
     }
-    while let Some((&[high, mid, low, kind, ..], rest)) = answer.split_first_chunk::<{ http2::FRAME_HEAD }>() {
+    while let Some((&[high, mid, low, kind, ..], rest)) = response.split_first_chunk::<{ http2::FRAME_HEAD }>() {
         if kind == http2::HEADERS {
             return true;
         }
         let len = usize::from(high) << 16 | usize::from(mid) << 8 | usize::from(low);
-        answer = rest.get(len..).unwrap_or_default();
+        response = rest.get(len..).unwrap_or_default();
     }
     false
 }

@@ -1,6 +1,6 @@
 //! The file that stores the format version of a data directory.
 
-use stentor_mvcc::engine::parse::format::{self, Format};
+use stentor_mvcc::internal::parse::format::{self, Format};
 
 use crate::{Outcome, Target};
 

@@ -9,7 +9,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use prost::Message;
 use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest, WatchRequest};
-use stentor_server::gateway::GrpcService;
+use stentor_server::api::http::gateway::GrpcService;
 use tower::Service as _;
 
 use crate::{Outcome, Target};
@@ -30,11 +30,11 @@ const METHODS: [(&str, IsValid); 4] = [
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// Service that checks the messages it receives. Its answer is the body of the HTTP request, which is seldom a message.
+/// Service that checks the messages it receives. Its response is the body of the HTTP request, which is seldom a message.
 #[derive(Clone)]
 struct Checks {
     is_valid: IsValid,
-    answer: Vec<u8>,
+    response: Vec<u8>,
 }
 
 impl GrpcService for Checks {
@@ -49,9 +49,9 @@ impl GrpcService for Checks {
             messages = rest;
         }
         assert!(messages.is_empty(), "{messages:?} is no message");
-        let answer = [&[0][..], &(self.answer.len() as u32).to_be_bytes(), &self.answer].concat();
+        let response = [&[0][..], &(self.response.len() as u32).to_be_bytes(), &self.response].concat();
         let trailers = http::HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), 0.into())]);
-        let body = Body::new(http_body_util::Full::from(answer).with_trailers(ready(Some(Ok(trailers)))));
+        let body = Body::new(http_body_util::Full::from(response).with_trailers(ready(Some(Ok(trailers)))));
         ready(Response::new(body)).boxed()
     }
 
@@ -61,13 +61,13 @@ impl GrpcService for Checks {
 fn decode(bytes: &[u8]) -> Outcome {
     let Some((method, json)) = bytes.split_first() else { return Outcome::Refused };
     let (path, is_valid) = METHODS[usize::from(*method) % METHODS.len()];
-    let mut router = stentor_server::gateway::router::<Checks>(MAX_MESSAGE_BYTES);
-    let service = Checks { is_valid, answer: json.to_vec() };
+    let mut router = stentor_server::api::http::gateway::router::<Checks>(MAX_MESSAGE_BYTES);
+    let service = Checks { is_valid, response: json.to_vec() };
     let Ok(request) = Request::post(path).extension(service).body(Body::from(json.to_vec())) else {
         unreachable!("the request is valid");
     };
     let Some(Ok(response)) = router.call(request).now_or_never() else { unreachable!("nothing to wait for") };
-    // A request that is accepted fails later, because of its answer.
+    // A request that is accepted fails later, because of its response.
     if response.status().is_client_error() { Outcome::Refused } else { Outcome::Accepted }
 }
 

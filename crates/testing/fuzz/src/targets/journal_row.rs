@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use stentor_journal::{Batch, Cursor, Head, Label, Options, Place, Presence, Protocol, Reply, Row};
+use stentor_journal::{Batch, Cursor, Head, Heartbeat, Label, Options, Place, Protocol, Response, Row};
 
 use crate::{Outcome, Target};
 
-/// Input: a row without its CRC, so that the decoder behind that is reached. It also serves as a note and as a label.
+/// Input: a row without its CRC, so that the decoder behind that is reached. It also serves as a status and as a label.
 pub const JOURNAL_ROW: Target = Target { name: "journal_row", decode, samples, refuses: true, cost: 1 };
 
 const LABEL: Label = Label { cluster_id: 1, generation: 1, is_restored: false, reopening: 0 };
@@ -18,17 +18,17 @@ fn decode(bytes: &[u8]) -> Outcome {
     let Some(batch) = Batch::from_data(data.into()) else { return Outcome::Refused };
     let place = Place::default().next(batch.digest);
     let time = Duration::from_secs(1);
-    let reply = Reply {
+    let response = Response {
         head: Head { label: LABEL.to_bytes(), end: place, ..Head::default() },
         rows: vec![Row { place, data: batch.data }],
-        present: vec![Presence { member: 2, note: Bytes::copy_from_slice(bytes) }],
-        ..Reply::default()
+        heartbeats: vec![Heartbeat { member: 2, status: Bytes::copy_from_slice(bytes) }],
+        ..Response::default()
     };
-    let options = Options { member: 1, election_timeout: time, heartbeat: time, is_bookkeeping: |_| false };
+    let options = Options { member: 1, election_timeout: time, heartbeat_interval: time, is_bookkeeping: |_| false };
     let mut protocol = Protocol::new(options, LABEL, Cursor::default());
     protocol.begin(time, Bytes::new());
-    let Ok(news) = protocol.finish(time, reply) else { return Outcome::Refused };
-    assert!(news.rows.len() == 1 && protocol.cursor().term <= 2 && protocol.others().contains_key(&2));
+    let Ok(ready) = protocol.finish(time, response) else { return Outcome::Refused };
+    assert!(ready.rows.len() == 1 && protocol.cursor().term <= 2 && protocol.peers().contains_key(&2));
     Outcome::Accepted
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use stentor_mvcc::engine::memory::Disk;
-use stentor_mvcc::{Error, KvHash, LeaseId, LogPosition, check};
+use stentor_mvcc::{Error, Hashed, KvHash, LeaseId, LogPosition, check};
 use stentor_proto::Revision;
 use stentor_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest,
@@ -95,7 +95,7 @@ impl Content {
             applied: view.applied(),
             keys: view.keys(),
             logical_bytes: view.logical_bytes(),
-            hash: view.hash_history(0)?,
+            hash: view.hash(Hashed::History(None))?,
             leases: sorted(view.leases().iter().map(|(id, lease)| (id, lease.ttl_seconds, lease.remaining_seconds))),
             attached: sorted(attached),
             alarms: view.all_alarms().collect(),

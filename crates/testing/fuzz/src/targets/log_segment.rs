@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use stentor_harness::disk::FaultyDisk;
 use stentor_raft::log::{
-    Disk as _, Durability, Entry, EntryKind, HardState, Log, LogError, LogPosition, NOTE, Options, Remains, parse,
+    Disk as _, Durability, END_MARKER, Entry, EntryKind, HardState, Log, LogError, LogPosition, Options, SalvagedLog,
+    parse,
 };
 
 use crate::{Outcome, Target};
@@ -14,7 +15,7 @@ pub const LOG_SEGMENT: Target = Target { name: "log_segment", decode, samples, r
 
 /// Small segments keep the samples small.
 const OPTIONS: Options =
-    Options { segment_bytes: 4 << 10, cached_bytes: 0, write_ahead_bytes: 512, keeps_purged: false };
+    Options { segment_bytes: 4 << 10, cached_bytes: 0, preallocation_bytes: 512, keeps_purged: false };
 
 fn decode(bytes: &[u8]) -> Outcome {
     let as_it_came = opened(bytes);
@@ -49,12 +50,14 @@ fn opened(bytes: &[u8]) -> Outcome {
     Outcome::Accepted
 }
 
-/// Reads what is left of the log, whether it can be opened or not. The input serves as the note of its end too.
+/// Reads what is left of the log, whether it can be opened or not. The input serves as its end marker too.
 fn salvaged(bytes: &[u8]) {
     let disk = FaultyDisk::new();
     disk.put("0000000000000001.log", bytes.to_vec());
-    disk.put(NOTE, bytes.to_vec());
-    let Ok(remains) = Remains::find(&disk, None, LogPosition::default()) else { unreachable!("memory can be read") };
+    disk.put(END_MARKER, bytes.to_vec());
+    let Ok(remains) = SalvagedLog::find(&disk, None, LogPosition::default()) else {
+        unreachable!("memory can be read")
+    };
     for index in 1..=remains.last().index {
         let first = remains.entries(index).ok().and_then(|entries| Some(entries.first()?.position.index));
         assert_eq!(first, Some(index), "a remaining entry can't be read");

@@ -1,6 +1,5 @@
 //! Fuzz targets, grouped by the origin of their input.
 
-mod answers;
 mod checkpoint;
 mod config;
 mod connection;
@@ -15,13 +14,13 @@ mod log_segment;
 mod peer_message;
 mod range;
 mod record;
+mod responses;
 mod snapshot;
 mod snapshot_file;
 mod store;
 mod stored;
 mod torn_log;
 
-pub use answers::ANSWERS;
 pub use checkpoint::INDEX_CHECKPOINT;
 pub use config::{CONFIG_FILE, CONFIG_FLAGS};
 pub use connection::CONNECTION;
@@ -35,6 +34,7 @@ pub use log_segment::LOG_SEGMENT;
 pub use peer_message::PEER_MESSAGE;
 pub use range::KEY_RANGE;
 pub use record::HISTORY_RECORD;
+pub use responses::RESPONSES;
 pub use snapshot::SNAPSHOT;
 pub use snapshot_file::SNAPSHOT_FILE;
 pub use stored::STORED_RECORDS;
@@ -44,7 +44,7 @@ use crate::Target;
 
 /// Every fuzz target.
 pub const ALL: &[&Target] = &[
-    &ANSWERS,
+    &RESPONSES,
     &CONFIG_FILE,
     &CONFIG_FLAGS,
     &CONNECTION,

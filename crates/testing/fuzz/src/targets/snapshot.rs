@@ -32,7 +32,7 @@ fn restored(bytes: &[u8]) -> Outcome {
     let result = MemoryEngine::open(&disk).map_err(Into::into).and_then(|e| restore(&mut &bytes[..], &e, &options));
     let opened = store::open(&disk);
     match (&result, &opened) {
-        (Ok(restored), Ok(store)) => assert_eq!(store.view().revision().get(), restored.revision),
+        (Ok(restored), Ok(store)) => assert_eq!(store.view().revision(), restored.revision),
         (Err(_), Ok(store)) => assert_eq!(store.view().keys(), 0, "an incomplete snapshot must not open as a store"),
         (_, Err(_)) => {}
     }

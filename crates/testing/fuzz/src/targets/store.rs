@@ -2,7 +2,7 @@
 
 use stentor_mvcc::engine::Durability;
 use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::{Error, Options};
+use stentor_mvcc::{Error, Hashed, Options};
 use stentor_proto::etcdserverpb::{
     AlarmRequest, AlarmType, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     alarm_request, request_op,
@@ -41,7 +41,7 @@ pub(crate) fn read_everything(store: &Store) -> Result<(), Error> {
         let record = record?;
         record.pair()?;
     }
-    view.hash_kv(0).map(drop)
+    view.hash(Hashed::Pairs(None)).map(drop)
 }
 
 /// The operation that raises the NOSPACE alarm.

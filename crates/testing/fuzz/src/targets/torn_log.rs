@@ -1,6 +1,6 @@
 //! RocksDB's write-ahead log after a crash. Opening the engine must distinguish a torn log from a corrupt one.
 
-use stentor_mvcc::engine::parse::log::{first_bad_record, has_hole};
+use stentor_mvcc::internal::parse::log::{first_bad_record, has_hole};
 
 use crate::{Outcome, Target};
 

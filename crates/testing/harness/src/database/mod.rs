@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a row is visible, but not replicated | [`Replication::Cancelled`] or [`Replication::Stalled`] |
 //! | a position has different rows on two servers | one of these, and then [`Service::fail_over`] |
-//! | a deposed primary still answers | [`Connection::set_pinned`] before the failover |
+//! | a deposed primary still responds | [`Connection::set_pinned`] before the failover |
 //! | confirmed rows are lost | [`Replication::Lagging`] and a failover, or [`Service::restore`] |
 //! | the database is down, read-only or full | [`Service::set_outage`] |
 //! | calls are slow, lost, late, or have an unknown outcome | [`Connection::set_fates`] |
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use stentor_journal::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Label, Reply, Snapshot};
+use stentor_journal::{Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Label, Response, Snapshot};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
 
@@ -47,7 +47,7 @@ pub enum Lie {
     CancelledWaits,
     /// Exchanges without a row to append don't wait for the standby, as if they only read.
     UnreplicatedRows,
-    /// A deposed primary answers exchanges without a row to append, as if they only read.
+    /// A deposed primary serves exchanges without a row to append, as if they only read.
     DeposedPrimary,
 }
 
@@ -56,7 +56,7 @@ pub enum Lie {
 pub struct Fate {
     /// Time until the request arrives.
     pub there: Duration,
-    /// Time until the reply arrives.
+    /// Time until the response arrives.
     pub back: Duration,
     /// The failure, if any.
     pub mishap: Option<Mishap>,
@@ -90,7 +90,7 @@ pub struct Service(Arc<Mutex<Servers>>);
 enum Access {
     /// Writes nothing durable.
     Read,
-    /// Writes nothing but a presence.
+    /// Writes nothing but a heartbeat.
     Poll,
     Write,
 }
@@ -142,7 +142,7 @@ impl Service {
             service: self.clone(),
             hints: watch::Sender::new(0),
             member: AtomicU64::new(0),
-            doorbell: Notify::new(),
+            new_messages: Notify::new(),
             faults: Mutex::default(),
         });
         let mut state = self.0.lock();
@@ -193,7 +193,7 @@ impl Service {
         let promoted = state.standby.take().unwrap_or_else(|| state.tables.clone());
         state.deposed.insert(state.server, std::mem::replace(&mut state.tables, promoted));
         state.replication = Replication::Working;
-        state.tables.mail.clear();
+        state.tables.messages.clear();
         state.replace_server();
     }
 
@@ -279,7 +279,7 @@ pub struct Connection {
     hints: watch::Sender<u64>,
     /// The member of the last exchange.
     member: AtomicU64,
-    doorbell: Notify,
+    new_messages: Notify,
     faults: Mutex<Faults>,
 }
 
@@ -301,16 +301,16 @@ impl Connection {
         self.faults.lock().is_deaf = is_deaf;
     }
 
-    /// Keeps this connection at the current primary even after a failover, or ends that. A deposed primary answers reads,
+    /// Keeps this connection at the current primary even after a failover, or ends that. A deposed primary serves reads,
     /// and makes writes visible without confirming them.
     pub fn set_pinned(&self, is_pinned: bool) {
         let server = self.service.0.lock().server;
         self.faults.lock().pinned = is_pinned.then_some(server);
     }
 
-    fn ring_if_mail(&self, tables: &Tables) {
-        if tables.mail.contains_key(&self.member.load(Ordering::Relaxed)) {
-            self.doorbell.notify_one();
+    fn notify_of_messages(&self, tables: &Tables) {
+        if tables.messages.contains_key(&self.member.load(Ordering::Relaxed)) {
+            self.new_messages.notify_one();
         }
     }
 
@@ -367,9 +367,9 @@ async fn travel(time: Duration) {
 }
 
 impl Database for Connection {
-    fn exchange(&self, mut exchange: Exchange) -> Call<'_, Reply> {
+    fn exchange(&self, mut exchange: Exchange) -> Call<'_, Response> {
         self.member.store(exchange.member, Ordering::Relaxed);
-        let wakes_others = exchange.append.as_ref().is_some_and(|append| append.wakes_others);
+        let notifies_peers = exchange.append.as_ref().is_some_and(|append| append.notifies_peers);
         let access = if exchange.append.is_some() { Access::Write } else { Access::Poll };
         let call = self.call(access, move |tables, server, mishap| {
             if mishap == Some(Mishap::RowsMissed) && exchange.append.is_some() {
@@ -378,27 +378,28 @@ impl Database for Connection {
             tables.exchange(server, exchange)
         });
         Box::pin(async move {
-            let reply = call.await??;
+            let response = call.await??;
             let state = self.service.0.lock();
-            for listener in state.listeners().filter(|_| wakes_others && reply.has_appended) {
-                listener.hints.send_replace(reply.head.end.position);
+            for listener in state.listeners().filter(|_| notifies_peers && response.has_appended) {
+                listener.hints.send_replace(response.head.end.position);
             }
-            self.ring_if_mail(&state.tables);
-            Ok(reply)
+            self.notify_of_messages(&state.tables);
+            Ok(response)
         })
     }
 
-    fn swap_mail(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>> {
+    fn send_and_receive(&self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Call<'_, Vec<Bytes>> {
         Box::pin(async move {
-            let incoming = self.call(Access::Read, move |tables, _, _| tables.swap_mail(member, outgoing)).await?;
+            let incoming =
+                self.call(Access::Read, move |tables, _, _| tables.send_and_receive(member, outgoing)).await?;
             let state = self.service.0.lock();
-            state.listeners().for_each(|listener| listener.ring_if_mail(&state.tables));
+            state.listeners().for_each(|listener| listener.notify_of_messages(&state.tables));
             Ok(incoming)
         })
     }
 
-    fn doorbell(&self) -> &Notify {
-        &self.doorbell
+    fn new_messages(&self) -> &Notify {
+        &self.new_messages
     }
 
     fn hints(&self) -> watch::Receiver<u64> {
@@ -429,12 +430,12 @@ impl Database for Connection {
         self.write(move |tables| tables.draft = Some(id))
     }
 
-    fn write_piece(&self, id: u64, number: u32, data: Bytes) -> Call<'_, ()> {
-        self.write(move |tables| drop(tables.pieces.insert((id, number), data)))
+    fn write_chunk(&self, id: u64, number: u32, data: Bytes) -> Call<'_, ()> {
+        self.write(move |tables| drop(tables.chunks.insert((id, number), data)))
     }
 
-    fn read_piece(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>> {
-        self.call(Access::Read, move |tables, _, _| tables.pieces.get(&(id, number)).cloned())
+    fn read_chunk(&self, id: u64, number: u32) -> Call<'_, Option<Bytes>> {
+        self.call(Access::Read, move |tables, _, _| tables.chunks.get(&(id, number)).cloned())
     }
 
     fn publish_snapshot(&self, snapshot: Snapshot) -> Call<'_, bool> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use stentor_journal::{Batch, DatabaseError, ErrorKind, Exchange, Head, Presence, Reply, Row, Snapshot};
+use stentor_journal::{Batch, DatabaseError, ErrorKind, Exchange, Head, Heartbeat, Response, Row, Snapshot};
 
 /// Maximum number of rows that one call deletes. It is small, so that tests need several calls.
 const TRIM_ROWS: usize = 64;
@@ -17,26 +17,26 @@ pub struct Tables {
     pub draft: Option<u64>,
     /// Rows by position.
     pub rows: BTreeMap<u64, Row>,
-    /// Turn and note by member.
-    pub present: BTreeMap<u64, (u64, Bytes)>,
-    /// Mail by receiver.
-    pub mail: BTreeMap<u64, Vec<Bytes>>,
-    /// Pieces by snapshot and number.
-    pub pieces: BTreeMap<(u64, u32), Bytes>,
+    /// Sequence number and status by member.
+    pub heartbeats: BTreeMap<u64, (u64, Bytes)>,
+    /// Messages by receiver.
+    pub messages: BTreeMap<u64, Vec<Bytes>>,
+    /// Chunks by snapshot and number.
+    pub chunks: BTreeMap<(u64, u32), Bytes>,
 }
 
 impl Tables {
     /// Runs an exchange on the server with this id.
-    pub fn exchange(&mut self, server: u64, exchange: Exchange) -> Result<Reply, DatabaseError> {
-        let Exchange { member, turn, note, append, after, max_rows, max_bytes, lists_members } = exchange;
+    pub fn exchange(&mut self, server: u64, exchange: Exchange) -> Result<Response, DatabaseError> {
+        let Exchange { member, sequence, status, append, after, max_rows, max_bytes, lists_members } = exchange;
         let Some(Head { is_lost, .. }) = self.head else {
             return Err(DatabaseError::new(ErrorKind::Missing, "no head"));
         };
-        let stored = self.present.get(&member).map(|(turn, _)| *turn);
-        if stored.is_some_and(|stored| stored >= turn) {
+        let stored = self.heartbeats.get(&member).map(|(sequence, _)| *sequence);
+        if stored.is_some_and(|stored| stored >= sequence) {
             return Err(DatabaseError::new(ErrorKind::Other, "a later exchange has overtaken this one"));
         }
-        self.present.insert(member, (turn, note));
+        self.heartbeats.insert(member, (sequence, status));
         let mut bytes = 0;
         let fits = |row: &&Row| {
             let before = bytes;
@@ -45,12 +45,13 @@ impl Tables {
         };
         let later = self.rows.range(after.saturating_add(1)..).map(|(_, row)| row);
         let rows = later.take(max_rows as usize).take_while(fits).cloned().collect();
-        let may_append = stored.is_some_and(|stored| stored + 1 == turn) && !is_lost;
+        let may_append = stored.is_some_and(|stored| stored + 1 == sequence) && !is_lost;
         let append = append.filter(|append| may_append && append.server == server);
         let has_appended = append.map(|append| self.append(append.batch)).is_some();
-        let present = self.present.iter().filter(|_| lists_members);
-        let present = present.map(|(member, (_, note))| Presence { member: *member, note: note.clone() }).collect();
-        Ok(Reply { server, head: self.head.clone().unwrap_or_default(), has_appended, rows, present })
+        let heartbeats = self.heartbeats.iter().filter(|_| lists_members);
+        let heartbeats =
+            heartbeats.map(|(member, (_, status))| Heartbeat { member: *member, status: status.clone() }).collect();
+        Ok(Response { server, head: self.head.clone().unwrap_or_default(), has_appended, rows, heartbeats })
     }
 
     fn append(&mut self, batch: Batch) {
@@ -62,22 +63,23 @@ impl Tables {
 
     /// Creates the head.
     pub fn create(&mut self, label: Bytes) {
-        if self.rows.is_empty() && self.pieces.is_empty() && self.present.is_empty() {
+        if self.rows.is_empty() && self.chunks.is_empty() && self.heartbeats.is_empty() {
             self.head.get_or_insert(Head { label, ..Head::default() });
         }
     }
 
-    pub(super) fn swap_mail(&mut self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Vec<Bytes> {
-        let incoming = self.mail.remove(&member).unwrap_or_default();
-        for (receiver, mail) in outgoing.into_iter().filter(|(receiver, _)| self.present.contains_key(receiver)) {
-            self.mail.entry(receiver).or_default().push(mail.into());
+    pub(super) fn send_and_receive(&mut self, member: u64, outgoing: BTreeMap<u64, Vec<u8>>) -> Vec<Bytes> {
+        let incoming = self.messages.remove(&member).unwrap_or_default();
+        for (receiver, messages) in outgoing.into_iter().filter(|(receiver, _)| self.heartbeats.contains_key(receiver))
+        {
+            self.messages.entry(receiver).or_default().push(messages.into());
         }
         incoming
     }
 
     pub(super) fn forget(&mut self, member: u64) {
-        self.present.remove(&member);
-        self.mail.remove(&member);
+        self.heartbeats.remove(&member);
+        self.messages.remove(&member);
     }
 
     /// Marks the head with this label as lost.
@@ -98,9 +100,9 @@ impl Tables {
     /// Publishes the draft, and returns whether it did.
     pub fn publish_snapshot(&mut self, snapshot: Snapshot) -> bool {
         let Some(head) = &mut self.head else { return false };
-        let Snapshot { id, place, pieces, .. } = snapshot;
+        let Snapshot { id, place, chunks, .. } = snapshot;
         let is_valid = self.draft == Some(id)
-            && self.pieces.range((id, 0)..=(id, u32::MAX)).count() == pieces as usize
+            && self.chunks.range((id, 0)..=(id, u32::MAX)).count() == chunks as usize
             && (head.end == place || self.rows.get(&place.position).is_some_and(|row| row.place == place))
             && head.snapshot.as_ref().is_none_or(|old| old.place.position < place.position);
         if is_valid {
@@ -113,7 +115,7 @@ impl Tables {
     pub fn trim(&mut self, through: u64) -> bool {
         let snapshot = self.head.as_ref().and_then(|head| head.snapshot.as_ref());
         let kept = [self.draft, snapshot.map(|snapshot| snapshot.id)];
-        self.pieces.retain(|(id, _), _| kept.contains(&Some(*id)));
+        self.chunks.retain(|(id, _), _| kept.contains(&Some(*id)));
         let through = through.min(snapshot.map_or(0, |snapshot| snapshot.place.position.saturating_sub(1)));
         for _ in 0..TRIM_ROWS {
             let Some(oldest) = self.rows.first_entry().filter(|oldest| *oldest.key() <= through) else { return false };

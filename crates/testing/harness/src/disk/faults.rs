@@ -1,9 +1,9 @@
-//! Crashes, failures and damage of a disk in memory. Methods that damage a file also accept the name [`NOTE`].
+//! Crashes, failures and damage of a disk in memory. Methods that damage a file also accept the name [`END_MARKER`].
 
 use std::io;
 use std::ops::Range;
 
-use super::{Content, FaultyDisk, NOTE, SECTOR, Sector, log};
+use super::{Content, END_MARKER, FaultyDisk, SECTOR, Sector, log};
 
 /// Probability that a partially lost sector is torn within the sector: one in this many.
 const TORN_INSIDE: u64 = 8;
@@ -109,7 +109,7 @@ impl FaultyDisk {
         for name in names(self) {
             self.delete(&name);
         }
-        self.state.lock().durable_names.retain(|name, _| name == NOTE);
+        self.state.lock().durable_names.retain(|name, _| name == END_MARKER);
         for name in names(&other) {
             self.put(&name, other.contents(&name).unwrap_or_default());
         }

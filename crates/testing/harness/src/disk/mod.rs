@@ -5,7 +5,7 @@
 //! behave the same way until the directory is synced. After a failed sync the unwritten data remains readable until the
 //! next crash, even if a later sync succeeds, as on Linux.
 //!
-//! The note of the log's end is on another disk, as it were: it isn't listed or counted, and planned failures spare it.
+//! The log's end marker is on another disk, as it were: it isn't listed or counted, and planned failures spare it.
 
 mod faults;
 
@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use stentor_raft::log::{self, NOTE, memory};
+use stentor_raft::log::{self, END_MARKER, memory};
 
 /// Size in bytes of the parts of a write that a crash keeps or loses independently.
 const SECTOR: usize = 512;
@@ -190,7 +190,12 @@ impl FaultyDisk {
 
     fn handle(&self, state: &FileSystem, name: &str) -> io::Result<Arc<dyn log::File>> {
         let file = *state.names.get(name).ok_or(ErrorKind::NotFound)?;
-        Ok(Arc::new(File { state: self.state.clone(), file, is_note: name == NOTE, crashes: state.crashes }))
+        Ok(Arc::new(File {
+            state: self.state.clone(),
+            file,
+            is_end_marker: name == END_MARKER,
+            crashes: state.crashes,
+        }))
     }
 }
 
@@ -223,7 +228,7 @@ impl FileSystem {
     /// Returns whether a file can grow to a length.
     fn has_room(&self, file: u64, end: usize) -> bool {
         let length = |content: &Content| content.bytes.len();
-        let others = self.names.iter().filter(|(name, other)| *name != NOTE && **other != file);
+        let others = self.names.iter().filter(|(name, other)| *name != END_MARKER && **other != file);
         let used: usize = others.filter_map(|(_, other)| self.files.get(other)).map(length).sum();
         let grows = self.files.get(&file).is_some_and(|content| content.bytes.len() < end);
         !grows || self.capacity.is_none_or(|most| (used + end) as u64 <= most)
@@ -238,7 +243,7 @@ impl memory::Clear for FaultyDisk {
 
 impl log::Disk for FaultyDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.state.lock().names.keys().filter(|name| *name != NOTE).cloned().collect())
+        Ok(self.state.lock().names.keys().filter(|name| *name != END_MARKER).cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn log::File>> {
@@ -286,16 +291,16 @@ impl log::Disk for FaultyDisk {
         Ok(())
     }
 
-    fn open_note(&self) -> io::Result<Arc<dyn log::File>> {
-        self.open(NOTE)
+    fn open_end_marker(&self) -> io::Result<Arc<dyn log::File>> {
+        self.open(END_MARKER)
     }
 
-    fn create_note(&self) -> io::Result<Arc<dyn log::File>> {
-        if self.open_note().is_ok() {
+    fn create_end_marker(&self) -> io::Result<Arc<dyn log::File>> {
+        if self.open_end_marker().is_ok() {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        self.state.lock().put(NOTE, Vec::new());
-        self.open_note()
+        self.state.lock().put(END_MARKER, Vec::new());
+        self.open_end_marker()
     }
 }
 
@@ -303,7 +308,7 @@ impl log::Disk for FaultyDisk {
 struct File {
     state: Arc<Mutex<FileSystem>>,
     file: u64,
-    is_note: bool,
+    is_end_marker: bool,
     /// Number of crashes before the file was opened.
     crashes: u64,
 }
@@ -318,7 +323,7 @@ impl File {
     fn write_units(&self, bytes: &[u8], offset: u64, unit: usize) -> io::Result<()> {
         let state = &mut *self.for_writing()?;
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        if self.is_note {
+        if self.is_end_marker {
             let content = state.content(self.file)?;
             content.write(bytes, offset);
             for versions in content.unsynced.values_mut().filter(|versions| versions.len() > NOTE_VERSIONS) {
@@ -377,8 +382,8 @@ impl log::File for File {
 
     fn sync(&self) -> io::Result<()> {
         let state = &mut *self.for_writing()?;
-        state.syncs += u64::from(!self.is_note);
-        let fault = if self.is_note { Ok(()) } else { state.sync_faults.next() };
+        state.syncs += u64::from(!self.is_end_marker);
+        let fault = if self.is_end_marker { Ok(()) } else { state.sync_faults.next() };
         let content = state.content(self.file)?;
         match fault {
             Ok(()) => content.sync(),

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use parking_lot::Mutex;
+use stentor_mvcc::Hashed;
 use stentor_mvcc::engine::Engine;
 use stentor_node::{Damage, Dialer, Environment, InitialCheckError, PeerIo, Received, Storage};
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
 use stentor_proto::etcdserverpb::{MemberAddRequest, RangeRequest, RangeResponse};
-use stentor_server::instance::Instance;
 use stentor_server::member::Member;
-use stentor_server::metrics::Metrics;
+use stentor_server::ops::metrics::Metrics;
 use stentor_transport::MemoryPort;
 use tokio::io::DuplexStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -146,19 +146,19 @@ impl TestCluster {
             received: received.clone().unwrap_or(storage.received),
             ..storage
         };
-        let instance = Instance::start(&disks, &setup.config, environment, damage, &adapt).await.unwrap();
+        let member = Member::start(&disks, &setup.config, environment, damage, &adapt).await.unwrap();
         self.hosts.entry(number).or_default().damage = None;
-        let engine = instance.member.node.store().engine();
-        if let Err(error) = instance.member.node.check_against_others().await {
-            instance.abort().await;
+        let engine = member.node.store().engine();
+        if let Err(error) = member.node.check_against_others().await {
+            member.abort().await;
             disks.close();
             return Err(error);
         }
         if self.database.is_some() {
-            timeout(TIMEOUT, instance.member.node.leadership.caught_up()).await.unwrap().unwrap();
+            timeout(TIMEOUT, member.node.leadership.caught_up()).await.unwrap().unwrap();
         }
-        instance.serve_peers(self.peer_ports.lock().entry(number).or_default().listen());
-        self.running.insert(number, Running { server: setup.serve(instance).await, engine });
+        member.serve_peers(self.peer_ports.lock().entry(number).or_default().listen());
+        self.running.insert(number, Running { server: setup.serve(member).await, engine });
         Ok(())
     }
 
@@ -222,8 +222,8 @@ impl TestCluster {
     /// Like [`Cluster::stop`], which can't fail here.
     pub async fn stop(&mut self, number: usize) {
         let Running { server, .. } = self.running.remove(&number).unwrap();
-        server.member.node.leadership.hand_over(HAND_OVER_TIME).await;
-        server.instance.stop().await;
+        server.node.leadership.hand_over(HAND_OVER_TIME).await;
+        server.member.stop().await;
         self.disks(number).close();
     }
 
@@ -286,7 +286,7 @@ impl TestCluster {
 
     /// Returns a running member.
     pub fn member(&self, number: usize) -> &Member {
-        &self.running[&number].server.member
+        &self.running[&number].server
     }
 
     /// Returns the port for clients of a running member.
@@ -360,7 +360,7 @@ impl TestCluster {
 
     /// Returns the hash of all data that a member stores.
     pub fn hash(&self, number: usize) -> u32 {
-        self.member(number).node.view().hash_history(0).unwrap().hash
+        self.member(number).node.view().hash(Hashed::History(None)).unwrap().hash
     }
 }
 

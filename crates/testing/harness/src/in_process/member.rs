@@ -11,10 +11,9 @@ use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::lease_client::LeaseClient;
 use stentor_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use stentor_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeResponse};
-use stentor_server::audit::AuditLog;
 use stentor_server::config::Config;
-use stentor_server::instance::Instance;
 use stentor_server::member::Member;
+use stentor_server::ops::audit::AuditLog;
 use stentor_transport::{Listener as _, MemoryPort, TcpAcceptor};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::time::Instant;
@@ -93,23 +92,23 @@ impl Setup {
 
     /// Starts the member, and lets `adapt` change it before it serves clients.
     pub fn start_with(self, adapt: impl FnOnce(Member) -> Member) -> BoxFuture<'static, TestMember> {
-        let instance = Instance::new(self.disks.storage().unwrap(), &self.config, self.environment()).unwrap();
-        self.serve_with_audit_log(instance.map(adapt))
+        let member = Member::new(self.disks.storage().unwrap(), &self.config, self.environment()).unwrap();
+        self.serve_with_audit_log(adapt(member))
     }
 
-    fn serve_with_audit_log(self, instance: Instance) -> BoxFuture<'static, TestMember> {
-        let Some(audit) = &self.config.audit else { return self.serve(instance) };
-        let log = AuditLog::open(audit, &instance.metrics.audit).unwrap();
-        self.serve(instance.with_audit_log(log))
+    fn serve_with_audit_log(self, member: Member) -> BoxFuture<'static, TestMember> {
+        let Some(audit) = &self.config.audit else { return self.serve(member) };
+        let log = AuditLog::open(audit, &member.metrics.audit).unwrap();
+        self.serve(member.with_audit_log(log))
     }
 
     /// Serves the clients of a member that was started with this setup.
-    pub(super) fn serve(self, instance: Instance) -> BoxFuture<'static, TestMember> {
+    pub(super) fn serve(self, member: Member) -> BoxFuture<'static, TestMember> {
         let port = MemoryPort::default();
-        instance.serve_clients(port.listen());
+        member.serve_clients(port.listen());
         Box::pin(async {
-            instance.member.set_serving().await;
-            TestMember { setup: self, instance, port, tcp_address: None }
+            member.set_serving().await;
+            TestMember { setup: self, member, port, tcp_address: None }
         })
     }
 }
@@ -124,17 +123,17 @@ fn random(seed: u64) -> impl Fn() -> u64 {
 /// A running member that serves clients.
 pub struct TestMember {
     setup: Setup,
-    pub(super) instance: Instance,
+    pub(super) member: Member,
     port: MemoryPort,
     /// If set, channels connect to this address instead of the port in memory.
     tcp_address: Option<SocketAddr>,
 }
 
 impl Deref for TestMember {
-    type Target = Instance;
+    type Target = Member;
 
-    fn deref(&self) -> &Instance {
-        &self.instance
+    fn deref(&self) -> &Member {
+        &self.member
     }
 }
 
@@ -233,7 +232,7 @@ impl TestMember {
 
     /// Returns the latest revision, without a call.
     pub fn revision(&self) -> i64 {
-        self.member.node.view().revision().get()
+        self.node.view().revision().get()
     }
 
     /// Returns the response to an HTTP request, including its headers.
@@ -248,12 +247,12 @@ impl TestMember {
 
     /// Shuts the member down, and closes its audit log.
     pub async fn stop(self) {
-        self.instance.stop_within(TIMEOUT).await;
+        self.member.stop_within(TIMEOUT).await;
     }
 
     /// Shuts the member down, and starts it again on the same disks.
     pub async fn restart(self) -> TestMember {
-        self.instance.stop_within(TIMEOUT).await;
+        self.member.stop_within(TIMEOUT).await;
         self.setup.disks.close();
         self.setup.start().await
     }
@@ -267,7 +266,7 @@ impl TestMember {
     pub(super) async fn kill(self) -> Setup {
         self.setup.disks.crash(&mut random(0));
         self.setup.disks.log.clear_faults();
-        self.instance.abort().await;
+        self.member.abort().await;
         self.setup
     }
 }

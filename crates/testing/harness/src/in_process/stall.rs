@@ -78,12 +78,12 @@ impl Disk for StallingDisk {
         self.disk.sync()
     }
 
-    fn open_note(&self) -> io::Result<Arc<dyn File>> {
-        self.disk.open_note()
+    fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
+        self.disk.open_end_marker()
     }
 
-    fn create_note(&self) -> io::Result<Arc<dyn File>> {
-        self.disk.create_note()
+    fn create_end_marker(&self) -> io::Result<Arc<dyn File>> {
+        self.disk.create_end_marker()
     }
 }
 

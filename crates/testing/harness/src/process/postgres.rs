@@ -110,7 +110,7 @@ impl Postgres {
         self.primary().wait_until("SELECT count(*) > 0 FROM pg_stat_replication WHERE state = 'streaming'")
     }
 
-    /// Makes the standby the primary, and leaves the former primary as it is: if that runs, it still answers reads.
+    /// Makes the standby the primary, and leaves the former primary as it is: if that runs, it still serves reads.
     ///
     /// Commits on the new primary wait until [`Postgres::rebuild_standby`] or `set_synchronous(false)`.
     pub fn promote(&mut self) -> Result<()> {
@@ -222,7 +222,7 @@ impl PostgresServer {
         }
     }
 
-    /// Stops all of its processes until [`PostgresServer::resume`]. Connections stay open, and get no answers.
+    /// Stops all of its processes until [`PostgresServer::resume`]. Connections stay open, and get no responses.
     pub fn pause(&self) {
         self.signal_all(Signal::STOP);
     }
@@ -244,7 +244,7 @@ impl PostgresServer {
 
     /// Repeats a query until it returns true.
     pub fn wait_until(&mut self, query: &str) -> Result<()> {
-        self.wait(&format!("doesn't answer true to {query:?}"), |server| Ok(server.sql(query)? == "t"))
+        self.wait(&format!("doesn't return true for {query:?}"), |server| Ok(server.sql(query)? == "t"))
     }
 
     /// Changes a setting permanently, and waits until new connections have it. `value` must be written as `SHOW` does.

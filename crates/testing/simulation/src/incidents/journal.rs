@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use stentor_checks::history::{Answer, ClientRequest};
+use stentor_checks::history::{ClientRequest, ClientResponse};
 use stentor_checks::lineages::Origin;
 use stentor_harness::database::{Replication, Tables};
 
@@ -14,14 +14,14 @@ use crate::world::WorldState;
 /// Time in which the faults of a spared host end.
 const SPARE_TIME: Duration = Duration::from_millis(100);
 
-/// Steps of a loss. Some name the *witness*: the member that must notice it.
+/// Steps of a loss. Some name the *observer*: the member that must notice it.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LossStep {
     /// Keeps faults away from the database and from the links of spared hosts, or ends that.
     Calm(bool),
-    /// Fixes what the database will go back to, once that has the presence of the witness.
+    /// Fixes what the database will go back to, once that has the heartbeat of the observer.
     Begin(usize),
-    /// Waits until the witness has applied a write that will be lost.
+    /// Waits until the observer has applied a write that will be lost.
     AwaitWrite(usize),
     Lose,
     /// Waits until the journal is marked as lost.
@@ -72,22 +72,22 @@ impl Incidents {
     /// The database loses confirmed rows, and the operator accepts that.
     ///
     /// A loss can be noticed only by a member that has applied one of the rows, and that reaches the database before the
-    /// others stop waiting for it. So the witness has no faults until then. The others do, unless they are stopped.
-    fn plan_loss(&mut self, witness: usize, state: &mut WorldState) -> Vec<Step> {
+    /// others stop waiting for it. So the observer has no faults until then. The others do, unless they are stopped.
+    fn plan_loss(&mut self, observer: usize, state: &mut WorldState) -> Vec<Step> {
         use LossStep::{Accept, AwaitMark, AwaitWrite, Begin, Calm, Lose};
         let all = 0..state.hosts.len();
         let keeps_running = self.random.below(5) < 3;
         let keeps_caches = self.random.one_in(2);
-        let spared = if keeps_running { witness..witness + 1 } else { all.clone() };
+        let spared = if keeps_running { observer..observer + 1 } else { all.clone() };
         let mut steps = vec![Step::Spare(spared), Step::Loss(Calm(true)), Step::Pause(SPARE_TIME)];
-        steps.extend([Step::Loss(Begin(witness)), self.pause(0, 1_500), Step::Loss(AwaitWrite(witness))]);
+        steps.extend([Step::Loss(Begin(observer)), self.pause(0, 1_500), Step::Loss(AwaitWrite(observer))]);
         if keeps_running {
             state.reached.journal_losses_while_running += 1;
             steps.extend([Step::Loss(Lose), Step::Loss(AwaitMark)]);
         } else if keeps_caches {
             state.reached.journal_losses_found_at_start += 1;
             steps.extend(all.clone().map(Step::Terminate));
-            steps.extend([Step::Loss(Lose), Step::Start(witness), Step::Loss(AwaitMark)]);
+            steps.extend([Step::Loss(Lose), Step::Start(observer), Step::Loss(AwaitMark)]);
             steps.extend(all.clone().map(Step::Start));
         } else {
             // No member can notice this loss, but the operator knows of it.
@@ -118,22 +118,22 @@ impl Incidents {
         let database = state.database.as_mut()?;
         match step {
             LossStep::Calm(is_calm) => database.is_calm = is_calm,
-            LossStep::Begin(witness) => {
-                let node = state.hosts[witness].node.upgrade().filter(|_| state.hosts[witness].is_serving)?;
+            LossStep::Begin(observer) => {
+                let node = state.hosts[observer].node.upgrade().filter(|_| state.hosts[observer].is_serving)?;
                 let backup = Some(database.service.backup());
-                let backup = backup.filter(|backup| backup.present.contains_key(&node.identity().member_id))?;
+                let backup = backup.filter(|backup| backup.heartbeats.contains_key(&node.identity().member_id))?;
                 let backup = self.random.one_in(2).then_some(backup);
                 if backup.is_none() {
                     database.service.set_replication(Replication::Lagging);
                 }
                 self.loss = Some(Loss { backup, revision, requests: state.history.operations.len() });
             }
-            LossStep::AwaitWrite(witness) => {
-                let applied = state.hosts[witness].node.upgrade()?.view().revision().get();
+            LossStep::AwaitWrite(observer) => {
+                let applied = state.hosts[observer].node.upgrade()?.view().revision().get();
                 let later = state.history.operations.get(self.loss.as_ref()?.requests..)?;
                 later.iter().find(|operation| {
                     matches!(operation.request, ClientRequest::Put { .. })
-                        && matches!(operation.answer, Some((revision, Answer::Done)) if revision <= applied)
+                        && matches!(operation.response, Some((revision, ClientResponse::Done)) if revision <= applied)
                 })?;
             }
             LossStep::Lose => {

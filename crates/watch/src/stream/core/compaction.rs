@@ -7,12 +7,12 @@ use stentor_mvcc::Coverage;
 use stentor_proto::{KeyInterval, Revision};
 
 use super::{Core, Work};
-use crate::CompactedStart;
+use crate::engine::CompactedStart;
 use crate::history::failure::ReadFailure;
 use crate::stream::SharedStream;
 use crate::watcher::WatcherKey;
 
-/// Number of keys that a stream checks on its own thread, which takes microseconds. A [`Read`](crate::Read) checks more.
+/// Number of keys that a stream checks on its own thread, which takes microseconds. A [`Read`](crate::engine::Read) checks more.
 const FEW_KEYS: usize = 256;
 
 impl Core {

@@ -6,12 +6,12 @@ use prost::Message as _;
 use stentor_proto::Revision;
 
 use super::{Core, Work};
+use crate::engine::{SourceItem, StoreRevisions, StreamError};
 use crate::history::failure::ReadFailure;
 use crate::stream::SharedStream;
 use crate::stream::remote::{self, RemoteWatcher};
 use crate::stream::reply::Reply;
 use crate::watcher::{Notification, SyncState, Watcher, WatcherKey};
-use crate::{FeedItem, StreamError, Tip};
 
 impl Core {
     /// Returns the watchers that receive their events from the source.
@@ -50,13 +50,13 @@ impl Core {
     }
 
     /// Queues the next responses from the source. A watcher that has reached the local history continues there.
-    pub(super) fn deliver_remote(&mut self, shared: &SharedStream, tip: Tip) -> Work {
+    pub(super) fn deliver_remote(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Work {
         let Some(all) = &mut self.remote else { return Work::Nothing };
         let Some((remote, item)) = all.next_item() else { return Work::Nothing };
         let id = remote.watcher.id;
         let watcher = &mut remote.watcher;
         match item {
-            FeedItem::Events(events) => {
+            SourceItem::Events(events) => {
                 let count = events.len() as u64;
                 let bytes = events.iter().map(|event| event.encoded_len() as u64).sum();
                 watcher.count(count, bytes);
@@ -66,22 +66,22 @@ impl Core {
                     self.output.reply(Reply::Remote(Box::new(response)));
                 }
             }
-            FeedItem::Progress(revision) if revision < watcher.from => {}
-            FeedItem::Progress(revision) => {
+            SourceItem::Progress(revision) if revision < watcher.from => {}
+            SourceItem::Progress(revision) => {
                 watcher.from = revision.next();
                 if std::mem::take(&mut remote.wants_progress) {
                     self.output.reply(Reply::Progress { id, revision });
                 }
             }
-            FeedItem::Compacted(compacted) => {
+            SourceItem::Compacted(compacted) => {
                 self.cancel_with(shared, id, ReadFailure::Compacted(compacted));
                 return Work::Done;
             }
-            FeedItem::Failed(reason) => {
+            SourceItem::Failed(reason) => {
                 self.cancel_with(shared, id, ReadFailure::Failed(reason));
                 return Work::Done;
             }
-            FeedItem::Lost => return self.close_with_positions(shared, tip),
+            SourceItem::Lost => return self.close_with_positions(shared, tip),
         }
         let from = watcher.from;
         if remote.is_copied
@@ -117,7 +117,7 @@ impl Core {
     }
 
     /// Cancels the watchers that the source no longer permits. Pending while it is being asked.
-    pub(super) fn enforce_source_permissions(&mut self, shared: &SharedStream, tip: Tip) -> Poll<Work> {
+    pub(super) fn enforce_source_permissions(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Poll<Work> {
         let Some(remote) = &mut self.remote else { return Poll::Ready(Work::Nothing) };
         remote.poll_permissions(&self.watchers).map(|refused| match refused {
             Some(refused) => self.revoke(shared, refused),
@@ -130,7 +130,7 @@ impl Core {
     ///
     /// Other watchers get none, since older Go clients of etcd resume at the reported revision instead of after it,
     /// and would receive an event of that revision twice.
-    fn close_with_positions(&mut self, shared: &SharedStream, tip: Tip) -> Work {
+    fn close_with_positions(&mut self, shared: &SharedStream, tip: StoreRevisions) -> Work {
         self.advance_matched(shared, tip);
         let is_behind = |watcher: &Watcher| Some(watcher.from) <= tip.compacted;
         self.progress.schedule_for(self.synced.matched(), &mut self.watchers, is_behind);

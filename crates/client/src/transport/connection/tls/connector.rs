@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{AlertDescription, ClientConfig, InvalidMessage, SignatureScheme};
-use stentor_proto::tls::{ServerVerifier, Servers, Trust, cause};
+use stentor_proto::tls::{EtcdPolicy, Trust, is_version_1, server_verifier};
 use tokio_rustls::TlsConnector;
 use tower::BoxError;
 
@@ -126,12 +126,12 @@ pub(crate) fn refusal(error: &io::Error) -> Option<Reason> {
 }
 
 fn explained(error: &rustls::Error) -> Reason {
-    Reason::of(error.clone()).worded(match cause(error) {
-        Some(webpki::Error::UnsupportedCertVersion) => {
-            "it is an X.509 version 1 certificate, but version 3 is required".to_owned()
-        }
-        _ => error.to_string(),
-    })
+    let text = if is_version_1(error) {
+        "it is an X.509 version 1 certificate, but version 3 is required".to_owned()
+    } else {
+        error.to_string()
+    };
+    Reason::of(error.clone()).worded(text)
 }
 
 /// etcd creates its own certificates with keys on this curve.
@@ -151,9 +151,9 @@ fn config(
     let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(|e| settings(Reason::of(e)))?;
-    let servers = if tls.accept_any { Servers::Any } else { Servers::Trusted(trust(tls, material, native)?, None) };
-    let verifier = ServerVerifier { servers, algorithms: provider.signature_verification_algorithms };
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let trust = if tls.accept_any { None } else { Some(trust(tls, material, native)?) };
+    let verifier = server_verifier(trust, EtcdPolicy, provider).map_err(|e| settings(Reason::of(e)))?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match material.identity()? {
         Some((certificates, key)) => builder
             .with_client_auth_cert(certificates, key)
@@ -167,20 +167,20 @@ fn config(
 }
 
 fn trust(tls: &Tls, material: &Material, native: &[CertificateDer<'static>]) -> Result<Trust> {
-    let Trust { mut roots, mut certificates } =
+    let mut trust =
         Trust::new(material.trusted()?).map_err(|e| settings(Reason::of(e).context("invalid CA certificate")))?;
     if tls.webpki_roots {
         #[cfg(feature = "tls-webpki-roots")]
-        roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+        trust.roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     }
-    certificates.extend_from_slice(native);
+    trust.certificates.extend_from_slice(native);
     // Systems may contain certificates that rustls doesn't support.
-    let (taken, ignored) = roots.add_parsable_certificates(native.iter().cloned());
+    let (taken, ignored) = trust.roots.add_parsable_certificates(native.iter().cloned());
     tracing::debug!(taken, ignored, "certificates of the system");
-    if roots.is_empty() {
+    if trust.roots.is_empty() {
         return Err(settings("no trusted CA: add one, or trust the system's CAs"));
     }
-    Ok(Trust { roots, certificates })
+    Ok(trust)
 }
 
 #[cfg(feature = "tls-native-roots")]

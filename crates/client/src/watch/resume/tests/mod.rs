@@ -38,9 +38,9 @@ impl Reached {
         self.count("events below the cursor", counters.stale_events);
         self.count("full buffers", counters.overflows);
         self.count("revisions torn by a break", counters.torn_revisions);
-        self.count("notes not trusted", counters.untrusted_notifications);
-        self.count("notes that moved a cursor", counters.progress_notifications);
-        self.count("notes from before a watcher", counters.early_notifications);
+        self.count("notifications not trusted", counters.untrusted_notifications);
+        self.count("notifications that moved a cursor", counters.progress_notifications);
+        self.count("notifications from before a watcher", counters.early_notifications);
         self.count("streams given up as silent", counters.silent_streams);
     }
 }
@@ -80,7 +80,7 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Run {
         let mut random = Random::seeded(seed);
-        let progress = ProgressOptions { interval: Duration::from_secs(3), patience: Duration::from_secs(1) };
+        let progress = ProgressOptions { interval: Duration::from_secs(3), timeout: Duration::from_secs(1) };
         let options = GroupOptions { backoff: Backoff::default(), progress, has_credentials: true, can_catch_up: true };
         let group = WatcherGroup::new(options, random.fork());
         Run {
@@ -328,9 +328,9 @@ impl Run {
         let fresh = self.group.watchers.values().any(|watcher| watcher.refreshed);
         let Some(stream) = &mut self.stream else { return };
         match what {
-            28 => stream.note(store),
+            28 => stream.notify(store),
             29 => stream.repeat(store),
-            30 => stream.answer_progress(store),
+            30 => stream.notify_progress(store),
             31 if !fresh && random.next().is_multiple_of(4) => stream.token_good = false,
             32..=34 => stream.applied = (stream.applied + 1).min(store.current()),
             _ => stream.deliver(store, random),
@@ -555,11 +555,11 @@ fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
         group.received(WatchResponse { header: header(100), watch_id: id, created: true, ..Default::default() }, now);
         buffer
     };
-    let note = WatchResponse { header: header(100), watch_id: -1, ..Default::default() };
+    let notification = WatchResponse { header: header(100), watch_id: -1, ..Default::default() };
     watch(&mut group, 0, Start::Now);
     group.request_progress(now);
     let buffer = watch(&mut group, 1, Start::From(at(90)));
-    group.received(note.clone(), now);
+    group.received(notification.clone(), now);
     let kv = stentor_proto::mvccpb::KeyValue { key: "k".into(), mod_revision: 95, ..Default::default() };
     let events = vec![stentor_proto::mvccpb::Event { kv: Some(kv), ..Default::default() }];
     group.received(WatchResponse { header: header(100), watch_id: 1, events, ..Default::default() }, now);
@@ -571,7 +571,7 @@ fn earlier_progress_notifications_do_not_advance_a_new_watcher() {
     assert!(matches!(taken(), Some(Ok(WatchItem::Events(batch))) if batch.revision() == at(95)));
     // The next notification is newer than the watcher.
     group.request_progress(now);
-    group.received(note, now);
+    group.received(notification, now);
     assert!(taken().is_none() && buffer.position() == Some(at(100)));
 }
 
@@ -595,9 +595,9 @@ fn every_watch_receives_the_stores_history_or_a_justified_error() {
         ("full buffers", 100),
         ("buffers drained", 100),
         ("revisions torn by a break", 50),
-        ("notes not trusted", 50),
-        ("notes that moved a cursor", 100),
-        ("notes from before a watcher", 1),
+        ("notifications not trusted", 50),
+        ("notifications that moved a cursor", 100),
+        ("notifications from before a watcher", 1),
         ("streams given up as silent", 50),
         ("compactions met", 50),
         ("histories replaced, by revision", 20),

@@ -88,7 +88,7 @@ pub(super) struct Stream {
     ids: i64,
     /// Responses that the client has not received yet.
     pub(super) out: VecDeque<WatchResponse>,
-    /// An unanswered request for progress.
+    /// A pending request for progress.
     asked: bool,
 }
 
@@ -141,8 +141,9 @@ impl Stream {
         let id = self.ids;
         self.ids += 1;
         // etcd sends from two queues, so this response can overtake earlier progress notifications.
-        let notes = self.out.iter().rev().take_while(|response| response.watch_id == -1 && !response.created).count();
-        let overtaken = if id % 2 == 1 { notes } else { 0 };
+        let notifications =
+            self.out.iter().rev().take_while(|response| response.watch_id == -1 && !response.created).count();
+        let overtaken = if id % 2 == 1 { notifications } else { 0 };
         self.out.insert(self.out.len() - overtaken, WatchResponse { header, created: true, ..empty(id) });
         if create.start_revision < store.compacted {
             self.compacted(store, id);
@@ -178,11 +179,11 @@ impl Stream {
         }
     }
 
-    /// Answers a progress request if all watchers are up to date. Old versions answer earlier.
-    pub(super) fn answer_progress(&mut self, store: &Store) {
-        let honest = self.version.is_some_and(ServerVersion::answers_progress_in_order);
+    /// Responds to a progress request if all watchers are up to date. Old versions respond earlier.
+    pub(super) fn notify_progress(&mut self, store: &Store) {
+        let is_in_order = self.version.is_some_and(ServerVersion::sends_progress_in_order);
         let due = self.watchers.values().all(|watcher| watcher.next == self.applied + 1);
-        if self.asked && !self.watchers.is_empty() && (due || !honest) {
+        if self.asked && !self.watchers.is_empty() && (due || !is_in_order) {
             self.asked = false;
             let header = self.header(store);
             self.out.push_back(WatchResponse { header, ..empty(-1) });
@@ -190,7 +191,7 @@ impl Stream {
     }
 
     /// Sends an unrequested progress notification to a watcher that is up to date.
-    pub(super) fn note(&mut self, store: &Store) {
+    pub(super) fn notify(&mut self, store: &Store) {
         let synced = self.watchers.iter().find(|(_, watcher)| watcher.next == self.applied + 1);
         if let Some((&id, _)) = synced {
             let header = self.header(store);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A group with one watcher, and a model server that answers only when told to.
+/// A group with one watcher, and a model server that responds only when told to.
 struct Scenario {
     now: Instant,
     store: Store,
@@ -12,7 +12,7 @@ struct Scenario {
 }
 
 impl Scenario {
-    /// Starts with an open stream on which nothing was answered yet.
+    /// Starts with an open stream that has no response yet.
     fn opened(spec: Spec) -> Scenario {
         let now = Instant::now();
         let store = Store::new();
@@ -100,12 +100,12 @@ fn a_group_wakes_up_to_replace_a_broken_stream() {
 }
 
 #[test]
-fn a_silent_stream_is_pinged_and_closed_if_it_does_not_answer() {
-    let patience = ProgressOptions::default().patience;
+fn a_silent_stream_is_pinged_and_closed_if_it_does_not_respond() {
+    let timeout = ProgressOptions::default().timeout;
     let mut scenario = Scenario::served(everything());
-    assert_eq!(scenario.wake(), patience);
+    assert_eq!(scenario.wake(), timeout);
     assert!(matches!(scenario.group.next_action(), Some(Action::Send(_))));
-    assert_eq!(scenario.wake(), patience);
+    assert_eq!(scenario.wake(), timeout);
     assert!(matches!(scenario.group.next_action(), Some(Action::Close)));
 }
 
@@ -122,12 +122,12 @@ fn a_fatal_error_reaches_every_watch_and_closes_the_stream() {
 }
 
 #[test]
-fn a_hurried_stream_has_less_time_for_its_first_answer() {
-    let patience = Duration::from_secs(1);
+fn a_new_stream_can_have_less_time_for_its_first_response() {
+    let timeout = Duration::from_secs(1);
     let mut scenario = Scenario::opened(everything());
-    scenario.group.hurry(patience);
+    scenario.group.limit_first_wait(timeout);
     scenario.send();
-    assert_eq!(scenario.wake(), patience);
+    assert_eq!(scenario.wake(), timeout);
     assert!(matches!(scenario.group.next_action(), Some(Action::Close)));
 }
 
@@ -158,9 +158,9 @@ fn a_compaction_ends_a_watch_even_if_the_response_is_not_marked_as_cancelled() {
 }
 
 #[test]
-fn progress_past_the_creation_of_a_watcher_advances_it_despite_unanswered_requests() {
+fn progress_past_the_creation_of_a_watcher_advances_it_despite_pending_requests() {
     let mut scenario = Scenario::served(everything());
-    // The server never answers this request.
+    // The server never responds to this request.
     scenario.group.request_progress(scenario.now);
     let buffer = scenario.watch(1);
     scenario.exchange();
@@ -177,11 +177,11 @@ fn progress_past_the_creation_of_a_watcher_advances_it_despite_unanswered_reques
 fn responses_without_events_reach_only_programs_that_want_responses() {
     for responses in [false, true] {
         let mut scenario = Scenario::served(Spec { responses, ..everything() });
-        scenario.stream.note(&scenario.store);
-        let note = scenario.stream.out[0].clone();
+        scenario.stream.notify(&scenario.store);
+        let notification = scenario.stream.out[0].clone();
         scenario.exchange();
         let item = take(&scenario.buffer);
-        assert_eq!(matches!(item, Some(Ok(WatchItem::Response(copy))) if *copy == note), responses);
+        assert_eq!(matches!(item, Some(Ok(WatchItem::Response(copy))) if *copy == notification), responses);
     }
 }
 

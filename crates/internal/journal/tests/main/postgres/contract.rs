@@ -58,18 +58,18 @@ impl Twins {
                 same!(self, database => database.reopen(old.clone(), new.clone(), batch.clone()));
             }
             35..43 if tables.head.is_some() => same!(self, database => database.start_snapshot(id)),
-            // A piece without a head keeps the journal from being created until the next deletion.
+            // A chunk without a head keeps the journal from being created until the next deletion.
             43..55 if tables.head.is_some() || random.random_bool(0.1) => {
-                same!(self, database => database.write_piece(draft, number, batch.data.clone()))
+                same!(self, database => database.write_chunk(draft, number, batch.data.clone()))
             }
             55..70 => {
-                same!(self, database => database.read_piece(id, number));
+                same!(self, database => database.read_chunk(id, number));
             }
             70..95 => {
                 let row = tables.rows.get(&end.position.saturating_sub(random.random_range(0..4)));
                 let mut place = row.map_or(end, |row| row.place);
                 place.checksum ^= u64::from(random.random_bool(0.2));
-                let snapshot = Snapshot { id: draft, place, pieces: random.random_range(0..3), summary: old };
+                let snapshot = Snapshot { id: draft, place, chunks: random.random_range(0..3), summary: old };
                 self.published += usize::from(same!(self, database => database.publish_snapshot(snapshot.clone())));
             }
             95..105 => {
@@ -79,19 +79,23 @@ impl Twins {
             }
             105..125 => {
                 let outgoing = BTreeMap::from([(ids[random.random_range(0..ids.len())], batch.data.to_vec())]);
-                let sorted = |mut mail: Vec<Bytes>| {
-                    mail.sort();
-                    mail
+                let sorted = |mut messages: Vec<Bytes>| {
+                    messages.sort();
+                    messages
                 };
-                same!(self, database => database.swap_mail(id, outgoing.clone()).map_ok(sorted));
+                same!(self, database => database.send_and_receive(id, outgoing.clone()).map_ok(sorted));
             }
             _ => {
-                let stored = tables.present.get(&id).map_or(1, |(turn, _)| *turn);
+                let stored = tables.heartbeats.get(&id).map_or(1, |(sequence, _)| *sequence);
                 let exchange = Exchange {
                     member: id,
-                    turn: stored + if random.random_bool(0.8) { 1 } else { 2 * u64::from(random.random_bool(0.8)) },
-                    note: new,
-                    append: random.random_bool(0.8).then(|| Append { server: 0, batch, wakes_others: random.random() }),
+                    sequence: stored + if random.random_bool(0.8) { 1 } else { 2 * u64::from(random.random_bool(0.8)) },
+                    status: new,
+                    append: random.random_bool(0.8).then(|| Append {
+                        server: 0,
+                        batch,
+                        notifies_peers: random.random(),
+                    }),
                     after: random.random_range(0..=end.position + 1),
                     max_rows: random.random_range(0..8),
                     max_bytes: random.random_range(1..30),
@@ -108,15 +112,15 @@ impl Twins {
         let call = async |database: &dyn Database, server: &mut u64| {
             let mut exchange = exchange.clone();
             exchange.append.iter_mut().for_each(|append| append.server = *server + other_server);
-            let mut reply = database.exchange(exchange.clone()).await.map_err(|error| error.kind)?;
-            *server = std::mem::take(&mut reply.server);
-            reply.present.retain(|presence| presence.member != exchange.member);
-            reply.present.sort_by_key(|presence| presence.member);
-            Ok::<_, ErrorKind>(reply)
+            let mut response = database.exchange(exchange.clone()).await.map_err(|error| error.kind)?;
+            *server = std::mem::take(&mut response.server);
+            response.heartbeats.retain(|heartbeat| heartbeat.member != exchange.member);
+            response.heartbeats.sort_by_key(|heartbeat| heartbeat.member);
+            Ok::<_, ErrorKind>(response)
         };
         let real = call(&self.real, &mut self.servers.0).await;
         assert_eq!(real, call(&*self.service.connect(), &mut self.servers.1).await, "{exchange:?}");
-        self.appended += usize::from(real.is_ok_and(|reply| reply.has_appended));
+        self.appended += usize::from(real.is_ok_and(|response| response.has_appended));
     }
 }
 
@@ -145,10 +149,10 @@ pub(super) async fn compare(url: &str) -> Result<()> {
     let mut expected = Vec::new();
     for (twins, name) in &clusters {
         let tables = twins.service.backup();
-        let sizes = tables.rows.values().map(|row| &row.data).chain(tables.pieces.values()).map(Bytes::len);
+        let sizes = tables.rows.values().map(|row| &row.data).chain(tables.chunks.values()).map(Bytes::len);
         let rows = tables.rows.len() as u64;
         let bytes = sizes.sum::<usize>() as u64;
-        if tables.head.is_some() || !tables.pieces.is_empty() {
+        if tables.head.is_some() || !tables.chunks.is_empty() {
             let is_lost = tables.head.is_none_or(|head| head.is_lost);
             expected.push(ClusterInfo { name: name.clone(), is_lost, rows, bytes });
         }
@@ -162,10 +166,10 @@ pub(super) async fn race(url: &str) -> Result<()> {
     let append = async |id| {
         let mut member = Member::join(url, id).await?;
         for _ in 0..20 {
-            let reply = member.append(&"x".repeat(id as usize)).await?;
-            // Each reply has all rows before the member's own, even those for which it has waited.
-            let end = reply.rows.iter().fold(Place::default(), |place, row| place.next(row.data.len() as u64));
-            assert_eq!(reply.head.end, end.next(id));
+            let response = member.append(&"x".repeat(id as usize)).await?;
+            // Each response has all rows before the member's own, even those for which it has waited.
+            let end = response.rows.iter().fold(Place::default(), |place, row| place.next(row.data.len() as u64));
+            assert_eq!(response.head.end, end.next(id));
         }
         anyhow::Ok(member)
     };
@@ -213,17 +217,17 @@ async fn the_tables_reuse_their_space() -> Result<()> {
     for id in 0..4 {
         let mut place = Place::default();
         for _ in 0..300 {
-            member.turn += 1;
+            member.sequence += 1;
             let batch = Batch { digest: 0, data: data.clone() };
-            let append = Some(Append { server: member.server, batch, wakes_others: false });
-            let exchange = Exchange { member: 1, turn: member.turn, append, ..Exchange::default() };
+            let append = Some(Append { server: member.server, batch, notifies_peers: false });
+            let exchange = Exchange { member: 1, sequence: member.sequence, append, ..Exchange::default() };
             place = member.database.exchange(exchange).await?.head.end;
         }
         member.database.start_snapshot(id).await?;
-        member.database.write_piece(id, 0, data.clone()).await?;
-        assert!(member.database.publish_snapshot(Snapshot { id, place, pieces: 1, summary: Bytes::new() }).await?);
+        member.database.write_chunk(id, 0, data.clone()).await?;
+        assert!(member.database.publish_snapshot(Snapshot { id, place, chunks: 1, summary: Bytes::new() }).await?);
         while member.database.trim(u64::MAX).await? {}
-        servers.sql("VACUUM stentor_rows, stentor_pieces")?;
+        servers.sql("VACUUM stentor_rows, stentor_chunks")?;
         sizes.push(servers.sql("SELECT pg_total_relation_size('stentor_rows')")?.parse::<u64>()?);
     }
     assert!(sizes[3] < sizes[0] * 5 / 4, "{sizes:?}");
@@ -233,21 +237,21 @@ async fn the_tables_reuse_their_space() -> Result<()> {
         "8192|8192"
     );
     let uncompressed =
-        "SELECT pg_column_size(data) FROM stentor_rows UNION ALL SELECT pg_column_size(data) FROM stentor_pieces";
+        "SELECT pg_column_size(data) FROM stentor_rows UNION ALL SELECT pg_column_size(data) FROM stentor_chunks";
     assert_eq!(servers.sql(uncompressed)?, "20000\n20000");
     Ok(())
 }
 
 #[tokio::test]
-async fn mail_rings_the_doorbell_and_bypasses_the_wal() -> Result<()> {
+async fn messages_notify_their_receiver_and_bypass_the_wal() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let servers = Servers::start(&programs, &["autovacuum = off"])?;
     let (sender, receiver) = (Member::join(&servers.url(), 1).await?, Member::join(&servers.url(), u64::MAX).await?);
     let before = servers.sql("SELECT pg_current_wal_insert_lsn()")?;
     for _ in 0..100 {
-        sender.database.swap_mail(sender.id, [(receiver.id, vec![7; 1_000])].into()).await?;
-        tokio::time::timeout(TIMEOUT, receiver.database.doorbell().notified()).await?;
-        assert_eq!(receiver.database.swap_mail(receiver.id, [].into()).await?, [vec![7; 1_000]]);
+        sender.database.send_and_receive(sender.id, [(receiver.id, vec![7; 1_000])].into()).await?;
+        tokio::time::timeout(TIMEOUT, receiver.database.new_messages().notified()).await?;
+        assert_eq!(receiver.database.send_and_receive(receiver.id, [].into()).await?, [vec![7; 1_000]]);
     }
     let written: u64 = servers.sql(&format!("SELECT pg_current_wal_insert_lsn() - '{before}'"))?.parse()?;
     assert!(written < 100 * 200, "{written} bytes");

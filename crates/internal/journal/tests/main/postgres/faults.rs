@@ -32,9 +32,9 @@ async fn a_visible_row_is_not_reported_before_it_is_replicated() -> Result<()> {
     cancel_wait(reader.exchange(None), servers.primary()).await?;
 
     servers.resume_replication()?;
-    let reply = writer.exchange(Some("for the previous server")).await?;
-    assert!(reply.server != server && !reply.has_appended);
-    assert_eq!(contents(&reply), [b"a", b"b"]);
+    let response = writer.exchange(Some("for the previous server")).await?;
+    assert!(response.server != server && !response.has_appended);
+    assert_eq!(contents(&response), [b"a", b"b"]);
     Ok(())
 }
 
@@ -52,12 +52,12 @@ async fn a_member_leaves_a_deposed_primary_whose_rows_differ() -> Result<()> {
     servers.promote()?;
     servers.set_synchronous(false)?;
 
-    // The first host still answers reads and accepts writes, but an exchange there never ends.
+    // The first host still serves reads and accepts writes, but an exchange there never ends.
     let link = Proxy::start(&servers.primary().address())?;
     link.set(Mode::Down);
     let mut newcomer = Member::new(&Servers::url_of(&[servers.standby().address(), link.endpoint()]), 2);
     run_until(&mut newcomer.exchange(None), || Ok(waiting(servers.standby(), "SyncRep")? == 1)).await?;
-    // It is left although it answers much sooner than the new primary.
+    // It is left although it responds much sooner than the new primary.
     link.set(Mode::Slow(Duration::from_millis(40)));
     let deadline = Instant::now() + TIMEOUT;
     while !matches!(tokio::time::timeout(Duration::from_secs(2), newcomer.read()).await, Ok(Ok(_))) {
@@ -68,9 +68,9 @@ async fn a_member_leaves_a_deposed_primary_whose_rows_differ() -> Result<()> {
     let second = "SELECT encode(data, 'escape') FROM stentor_rows WHERE position = 2";
     assert_eq!([servers.standby().sql(second)?, servers.primary().sql(second)?], ["lost", "other"]);
     servers.standby().stop();
-    let reply = member.exchange(Some("late")).await?;
-    assert!(reply.server == newcomer.server && !reply.has_appended);
-    assert_eq!(contents(&reply), [&b"kept"[..], b"other"]);
+    let response = member.exchange(Some("late")).await?;
+    assert!(response.server == newcomer.server && !response.has_appended);
+    assert_eq!(contents(&response), [&b"kept"[..], b"other"]);
     Ok(())
 }
 
@@ -96,7 +96,7 @@ async fn retries_do_not_pile_up_behind_a_waiting_commit_or_overlook_it() -> Resu
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_host_that_does_not_answer() -> Result<()> {
+async fn nobody_waits_for_a_host_that_does_not_respond() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let servers = Servers::start(&programs, &[])?;
     let silent = TcpListener::bind("127.0.0.1:0")?;
@@ -129,7 +129,13 @@ async fn an_unfit_database_gets_a_clear_message_and_is_used_once_it_is_fit() -> 
 
     let mut member = Member::join(&url, 1).await?;
     let changes = [
-        ("UPDATE stentor_version SET version = 3", "UPDATE stentor_version SET version = 2", Refused, "version 3"),
+        ("UPDATE stentor_version SET version = 4", "UPDATE stentor_version SET version = 3", Refused, "version 4"),
+        (
+            "UPDATE stentor_version SET version = 2; ALTER TABLE stentor_chunks RENAME TO stentor_pieces",
+            "UPDATE stentor_version SET version = 3; ALTER TABLE stentor_pieces RENAME TO stentor_chunks",
+            Refused,
+            "version 2",
+        ),
         ("ALTER TABLE stentor_rows SET UNLOGGED", "ALTER TABLE stentor_rows SET LOGGED", NotDurable, "SET LOGGED"),
         (
             "ALTER ROLE stentor SET default_transaction_read_only = on",

@@ -15,7 +15,7 @@ use stentor_harness::network::Proxy;
 use stentor_harness::process::{Postgres as Servers, PostgresServer, TIMEOUT};
 use stentor_harness::programs::postgresql_or_skip;
 use stentor_journal::postgres::{Postgres, Settings};
-use stentor_journal::{Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Reply};
+use stentor_journal::{Append, Batch, Call, Database, DatabaseError, ErrorKind, Exchange, Response};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -25,17 +25,17 @@ fn connect(url: &str, cluster: &str) -> Postgres {
     Postgres::new(Settings::parse(url, &environment).unwrap(), cluster)
 }
 
-/// A member of the cluster `test`, which counts its turns.
+/// A member of the cluster `test`, which numbers its exchanges.
 struct Member {
     database: Postgres,
     id: u64,
-    turn: u64,
+    sequence: u64,
     server: u64,
 }
 
 impl Member {
     fn new(url: &str, id: u64) -> Member {
-        Member { database: connect(url, "test"), id, turn: 0, server: 0 }
+        Member { database: connect(url, "test"), id, sequence: 0, server: 0 }
     }
 
     /// Returns a member that may append, and creates the journal if there is none.
@@ -47,33 +47,34 @@ impl Member {
     }
 
     /// Starts the next exchange, which reads all rows.
-    fn exchange(&mut self, data: Option<&str>) -> Call<'_, Reply> {
-        self.turn += 1;
+    fn exchange(&mut self, data: Option<&str>) -> Call<'_, Response> {
+        self.sequence += 1;
         let batch = |data: &str| Batch { digest: data.len() as u64, data: Bytes::from(data.to_owned()) };
-        let append = data.map(|data| Append { server: self.server, batch: batch(data), wakes_others: true });
-        let (member, turn) = (self.id, self.turn);
-        let exchange = Exchange { member, turn, append, max_rows: 1000, max_bytes: u32::MAX, ..Exchange::default() };
+        let append = data.map(|data| Append { server: self.server, batch: batch(data), notifies_peers: true });
+        let (member, sequence) = (self.id, self.sequence);
+        let exchange =
+            Exchange { member, sequence, append, max_rows: 1000, max_bytes: u32::MAX, ..Exchange::default() };
         self.database.exchange(exchange)
     }
 
-    async fn read(&mut self) -> Result<Reply, DatabaseError> {
-        let reply = self.exchange(None).await?;
-        self.server = reply.server;
-        Ok(reply)
+    async fn read(&mut self) -> Result<Response, DatabaseError> {
+        let response = self.exchange(None).await?;
+        self.server = response.server;
+        Ok(response)
     }
 
     /// Like [`Member::read`], after a failure. The session of the failed call may commit during the first attempt.
-    async fn recover(&mut self) -> Result<Reply, DatabaseError> {
+    async fn recover(&mut self) -> Result<Response, DatabaseError> {
         match self.read().await {
             Err(_) => self.read().await,
-            reply => reply,
+            response => response,
         }
     }
 
-    async fn append(&mut self, data: &str) -> Result<Reply> {
-        let reply = self.exchange(Some(data)).await?;
-        ensure!(reply.has_appended, "{reply:?}");
-        Ok(reply)
+    async fn append(&mut self, data: &str) -> Result<Response> {
+        let response = self.exchange(Some(data)).await?;
+        ensure!(response.has_appended, "{response:?}");
+        Ok(response)
     }
 }
 
@@ -104,8 +105,8 @@ async fn cancel_wait<T>(mut call: Call<'_, T>, server: &PostgresServer) -> Resul
     Ok(())
 }
 
-fn contents(reply: &Reply) -> Vec<&[u8]> {
-    reply.rows.iter().map(|row| &*row.data).collect()
+fn contents(response: &Response) -> Vec<&[u8]> {
+    response.rows.iter().map(|row| &*row.data).collect()
 }
 
 /// Lets time pass for this process alone.

@@ -99,13 +99,13 @@ async fn a_pooler_that_sends_reads_to_the_standby_changes_nothing() -> Result<()
 }
 
 #[tokio::test]
-async fn rows_are_not_missing_because_another_server_has_answered() -> Result<()> {
+async fn rows_are_not_missing_because_another_server_has_responded() -> Result<()> {
     let Some(programs) = postgresql_or_skip() else { return Ok(()) };
     let servers = Servers::start(&programs, &[])?;
     Member::join(&servers.url(), 1).await?.append("a").await?;
     // Each statement seems to run on another server.
     servers.sql("CREATE FUNCTION pg_postmaster_start_time() RETURNS timestamptz LANGUAGE sql AS 'SELECT now()'")?;
     let mut member = Member::new(&(servers.url() + "?search_path=public,pg_catalog"), 2);
-    assert_fails(member.read().await, ErrorKind::Other, "another server has answered");
+    assert_fails(member.read().await, ErrorKind::Other, "another server has served");
     Ok(())
 }

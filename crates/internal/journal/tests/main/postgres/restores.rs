@@ -24,7 +24,7 @@ async fn a_running_member_disturbs_no_step_of_a_restore() -> Result<()> {
             assert_fails(late.read().await, ErrorKind::Incomplete, "");
         }
         match member.read().await {
-            Ok(reply) => assert_eq!(contents(&reply), [b"a"]),
+            Ok(response) => assert_eq!(contents(&response), [b"a"]),
             failed => assert_fails(failed, ErrorKind::Incomplete, "restore"),
         }
     }

@@ -4,7 +4,7 @@ use stentor_harness::process::Running;
 
 use super::*;
 
-/// Gives up many calls whose commits wait for the standby. Each has a presence of its own, so none waits for a lock.
+/// Gives up many calls whose commits wait for the standby. Each has a heartbeat of its own, so none waits for a lock.
 pub(super) async fn retry_without_standby(servers: &mut Servers, url: &str) -> Result<()> {
     let mut member = Member::join(url, 10).await?;
     servers.cut_replication()?;

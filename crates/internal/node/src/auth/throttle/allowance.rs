@@ -20,8 +20,8 @@ pub(super) struct Limits {
     pub(super) interval: Duration,
 }
 
-/// The order of logins: by how often others like them have not succeeded, and then by arrival. A client therefore goes
-/// ahead of a guesser at the same address.
+/// The priority of a waiting login: the unsuccessful logins with each of its labels, and then its order of arrival. A
+/// legitimate client therefore goes ahead of a guesser at the same address.
 pub(super) type Rank = ([u32; 3], u64);
 
 pub(super) struct Allowance {
@@ -59,7 +59,7 @@ impl Allowance {
             && let Some((_, start)) = self.waiting.pop_first()
         {
             self.running += 1;
-            // A caller that is gone is about to leave.
+            // If the caller was cancelled, dropping its attempt calls `leave`.
             let _ = start.send(());
         }
         self.regained_at.max(now) + interval - interval * failures

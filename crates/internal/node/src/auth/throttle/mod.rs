@@ -1,12 +1,13 @@
 //! Limits how fast an address can guess passwords.
 //!
-//! A password is looked at only during an [`Attempt`]. An attempt counts against its address from its start, and stops
+//! A password is checked only during an [`Attempt`]. An attempt counts against its address from its start, and stops
 //! counting unless the password was wrong. Clients that know their password are therefore limited only by the time of
-//! the checks, and a guesser gains nothing by sending many guesses at once or by not waiting for the answers. Nothing
+//! the checks, and a guesser gains nothing by sending many guesses at once or by not waiting for the responses. Nothing
 //! here knows whether a user exists.
 //!
 //! A wrong password counts only once for its address, since repeating it is no new guess. A repetition still waits for
-//! its turn: a quick answer would let a guesser search, at any rate, for the passwords that its neighbours have tried.
+//! its turn: a quick response would let a guesser find out, unthrottled, which passwords others at its address have
+//! tried.
 
 mod allowance;
 
@@ -26,8 +27,8 @@ use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
 use self::allowance::{Allowance, Limits, Rank};
+use crate::local::LocalState;
 use crate::metrics::LoginMetrics;
-use crate::node::Local;
 
 /// Metadata key with which a proxy names the address of its client.
 const FORWARDED_FOR: &str = "x-forwarded-for";
@@ -38,11 +39,11 @@ const MAX_LOGIN_BYTES: usize = 1 << 10;
 /// Maximum number of characters of a name in the log.
 const LOGGED_CHARS: usize = 128;
 
-/// Number of right passwords that are remembered, and of wrong ones. After an election or a restart of the clients,
+/// Capacity of the caches of right and of wrong passwords. After an election or a restart of the clients,
 /// thousands of them may log in again at once.
 pub(super) const REMEMBERED: usize = 10_000;
 
-/// Number of addresses that are remembered, and of labels. Only someone with that many can make the throttle forget.
+/// Capacity of the caches of addresses and of labels. An attacker needs this many addresses to evict its own record.
 const MAX_ADDRESSES: usize = 50_000;
 
 /// The client that tries to log in.
@@ -99,7 +100,7 @@ impl LoginThrottle {
     ///
     /// All of them come from one address as far as the source is concerned. A client of the relay gets half of what the
     /// source allows that address, so that a guesser leaves enough for the others.
-    pub fn for_relay(local: &Local) -> Arc<Self> {
+    pub fn for_relay(local: &LocalState) -> Arc<Self> {
         Self::new(256, Limits { burst: 5, interval: Duration::from_secs(1) }, local.metrics.logins.clone())
     }
 
@@ -156,7 +157,7 @@ impl LoginThrottle {
         };
         let advance = || attempt.allowance.lock().advance(Instant::now());
         while timeout_at(advance(), &mut started).await.is_err() {}
-        // Guessers at many addresses must not hold up those that have not failed.
+        // Weight the check by the address's last outcome, so that guessers at many addresses don't delay other clients.
         let cost = match attempt.allowance.lock().last {
             Outcome::Succeeded => 1,
             Outcome::Unchecked => 16,
@@ -222,7 +223,8 @@ impl Attempt {
     pub fn reject(mut self) {
         let throttle = self.throttle.clone();
         let fingerprint = self.fingerprint;
-        // The next check must see that it is a repetition, and this one must not look like one.
+        // Record the fingerprint after `drop` has counted this attempt, or it would pass as a repetition. Keep the
+        // permit until then, so that the next check sees the fingerprint.
         let _check = self.check.take();
         self.outcome = Outcome::Failed;
         drop(self);

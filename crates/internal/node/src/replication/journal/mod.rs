@@ -1,16 +1,20 @@
 //! Replication through a journal in a database. See docs/design/journal.md.
 //!
+//! The crate `stentor-journal` has the state machine and the SQL. This module connects them to the member's store,
+//! which is only a *cache* of the journal:
+//!
 //! - `attach.rs`: compares the cache with the journal before a start; creates and restores journals.
 //! - `driver.rs`: the task that makes the exchanges, and feeds the applier.
-//! - `letters.rs`: calls between members.
-//! - `attendance.rs`: keeps the list of members equal to those that run.
+//! - `messages.rs`: calls between members.
+//! - `membership.rs`: adds members when they start, and removes them when their heartbeats stop.
 //! - `snapshots.rs`: writes and loads snapshots, and trims the journal.
+//! - `outage.rs`: the timeouts of calls to the database.
 
 mod attach;
-mod attendance;
 mod driver;
-mod error;
-mod letters;
+mod membership;
+mod messages;
+mod outage;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -19,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
-use stentor_journal::{Cursor, Database, DatabaseError, Letter, Other, Place, Snapshot};
+use stentor_journal::{Cursor, Database, DatabaseError, Peer, PeerMessage, Place, Snapshot};
 use stentor_mvcc::LogPosition;
 use stentor_proto::EtcdError;
 use stentor_proto::peerpb::peer_call::Request;
@@ -33,39 +37,40 @@ use tonic::Status;
 
 pub use self::attach::{Attached, attach, create, restore};
 pub(crate) use self::driver::join;
-pub use self::error::JournalError;
-use self::letters::Calls;
-use super::{Backend, Standing};
+use self::messages::Calls;
+use crate::backend::Backend;
 use crate::effects::{Effect, Subscriber};
-use crate::node::Local;
-use crate::peers::ReceivedStore;
-use crate::proposals::ProposeError;
+use crate::error::ProposeError;
+use crate::integrity::Integrity;
+use crate::local::{LineageStatus, LocalState};
+use crate::storage::ReceivedStore;
 
 /// What the driver shares with the other tasks.
 struct Journal {
-    local: Arc<Local>,
+    local: Arc<LocalState>,
+    integrity: Arc<Integrity>,
     database: Arc<dyn Database>,
     /// Origin of the protocol's times.
     started: Instant,
     commands: mpsc::Sender<Command>,
-    outlook: watch::Sender<Outlook>,
+    state: watch::Sender<ClusterState>,
     calls: Calls,
-    /// Letters with their receivers.
-    outbox: mpsc::Sender<(u64, Letter)>,
+    /// Messages to send, each with the id of its receiver.
+    outbox: mpsc::Sender<(u64, PeerMessage)>,
 }
 
 /// What the driver has last learned from the database. It is published before the rows that came with it are applied.
 #[derive(Default)]
-struct Outlook {
-    others: BTreeMap<u64, Other>,
+struct ClusterState {
+    peers: BTreeMap<u64, Peer>,
     snapshot: Option<Snapshot>,
     needs_snapshot: bool,
     error: Option<DatabaseError>,
 }
 
-impl Outlook {
+impl ClusterState {
     fn is_active(&self, id: u64) -> bool {
-        self.others.get(&id).is_some_and(|other| other.is_active)
+        self.peers.get(&id).is_some_and(|peer| peer.is_active)
     }
 }
 
@@ -73,11 +78,11 @@ impl Outlook {
 enum Command {
     TransferLeadership(u64),
     DeclineLeadership,
-    Install(Box<Loaded>),
+    Install(Box<LoadedSnapshot>),
 }
 
 /// A snapshot that is complete on disk.
-struct Loaded {
+struct LoadedSnapshot {
     store: ReceivedStore,
     cursor: Cursor,
     applied: LogPosition,
@@ -85,7 +90,7 @@ struct Loaded {
     contradicts: bool,
 }
 
-/// Converts the record of a store, which is missing before the first row.
+/// Converts the cursor that a store has recorded. A store has none before the first row.
 fn cursor_of(record: Option<JournalCursor>) -> Cursor {
     record.map_or_else(Cursor::default, |record| Cursor {
         place: Place { position: record.position, checksum: record.checksum },
@@ -96,9 +101,9 @@ fn cursor_of(record: Option<JournalCursor>) -> Cursor {
     })
 }
 
-/// Returns the vitals of another member. They are empty until it has sent any.
-fn vitals_of(other: &Other) -> Vitals {
-    Vitals::decode(other.payload.clone()).unwrap_or_default()
+/// Decodes the progress and clocks in a peer's heartbeat. They are empty until it has sent any.
+fn vitals_of(peer: &Peer) -> Vitals {
+    Vitals::decode(peer.payload.clone()).unwrap_or_default()
 }
 
 impl Journal {
@@ -106,18 +111,18 @@ impl Journal {
         self.commands.send(command).await.map_err(|_| EtcdError::Stopped)
     }
 
-    /// Returns the time limit of an exchange or another small call.
-    fn call_time(&self) -> Duration {
-        error::call_time(self.local.settings.election_timeout)
+    /// Returns the timeout of an exchange or another small call.
+    fn call_timeout(&self) -> Duration {
+        outage::call_timeout(self.local.settings.election_timeout)
     }
 
-    fn update_standing(&self) {
+    fn update_lineage_status(&self) {
         let view = self.local.view();
-        // A member serves only once the list of members has it.
+        // A member serves clients only once it is in the list of members.
         let has_begun = view.lineage().id != 0 && view.members().get(self.local.id()).is_some();
-        self.local.standing.send_if_modified(|standing| {
-            let now = Standing { has_begun, is_awaited: view.awaits_lineage(), ..*standing };
-            std::mem::replace(standing, now) != now
+        self.local.lineage_status.send_if_modified(|status| {
+            let now = LineageStatus { has_begun, is_awaited: view.awaits_lineage(), ..*status };
+            std::mem::replace(status, now) != now
         });
     }
 }
@@ -125,7 +130,7 @@ impl Journal {
 impl Subscriber for Journal {
     fn notify(&self, effect: Effect<'_>, _: &Store) {
         if matches!(effect, Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced) {
-            self.update_standing();
+            self.update_lineage_status();
         }
     }
 }
@@ -133,41 +138,42 @@ impl Subscriber for Journal {
 #[tonic::async_trait]
 impl Backend for Journal {
     async fn call(&self, to: u64, request: Request) -> Result<Response, Status> {
-        letters::call(self, to, request).await
+        messages::call(self, to, request).await
     }
 
     fn is_active(&self, id: u64) -> bool {
-        id == self.local.id() || self.outlook.borrow().is_active(id)
+        id == self.local.id() || self.state.borrow().is_active(id)
     }
 
     async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)> {
         if self.local.clock.origin().is_some() {
-            // Presences are less precise than letters, but cost nothing.
-            let other = self.outlook.borrow().others.get(&of).filter(|other| other.is_active)?.clone();
-            let clocks = vitals_of(&other).clocks?;
-            let written = other.written?;
+            // Once the cluster time is known, use the clocks in the peer's heartbeat. That is less precise than a call,
+            // but free.
+            let peer = self.state.borrow().peers.get(&of).filter(|peer| peer.is_active)?.clone();
+            let clocks = vitals_of(&peer).clocks?;
+            let written = peer.written?;
             return Some((clocks, self.started + written.start..self.started + written.end));
         }
         let begun = Instant::now();
-        let answer = <dyn Backend>::members(self, of).await.ok()?;
-        Some((answer.clocks?, begun..Instant::now()))
+        let response = <dyn Backend>::members(self, of).await.ok()?;
+        Some((response.clocks?, begun..Instant::now()))
     }
 
     fn timekeepers(&self) -> Vec<u64> {
-        let outlook = self.outlook.borrow();
-        let running = outlook.others.iter().filter(|(_, other)| other.is_active && !other.payload.is_empty());
+        let state = self.state.borrow();
+        let running = state.peers.iter().filter(|(_, peer)| peer.is_active && !peer.payload.is_empty());
         running.map(|(id, _)| *id).chain([self.local.id()]).collect()
     }
 
     async fn followers(&self) -> Result<ProgressResponse, EtcdError> {
         let committed = self.local.progress.committed();
-        let follower = |(id, other): (&u64, &Other)| {
-            let Vitals { applied, lag_entries, .. } = vitals_of(other);
-            // The presence of an active member is older than its progress.
-            let matched = if other.is_active { committed.saturating_sub(lag_entries) } else { applied };
-            FollowerProgress { id: *id, matched, recent: other.is_active && !other.declines_leadership }
+        let follower = |(id, peer): (&u64, &Peer)| {
+            let Vitals { applied, lag_entries, .. } = vitals_of(peer);
+            // An active peer has advanced since its heartbeat, so its lag is a better estimate than its applied index.
+            let matched = if peer.is_active { committed.saturating_sub(lag_entries) } else { applied };
+            FollowerProgress { id: *id, matched, recent: peer.is_active && !peer.declines_leadership }
         };
-        let followers = self.outlook.borrow().others.iter().map(follower).collect();
+        let followers = self.state.borrow().peers.iter().map(follower).collect();
         Ok(ProgressResponse { committed, followers })
     }
 
@@ -180,16 +186,16 @@ impl Backend for Journal {
     }
 
     fn outage(&self) -> Option<String> {
-        let outlook = self.outlook.borrow();
-        Some(match &outlook.error {
+        let state = self.state.borrow();
+        Some(match &state.error {
             Some(error) => error.to_string(),
-            None if outlook.needs_snapshot => "this member is loading a snapshot".to_owned(),
+            None if state.needs_snapshot => "this member is loading a snapshot".to_owned(),
             None => "the database is slow or has just failed over, or this member is behind".to_owned(),
         })
     }
 
     fn database_error(&self) -> Option<DatabaseError> {
-        self.outlook.borrow().error.clone()
+        self.state.borrow().error.clone()
     }
 
     fn database_warning(&self) -> Option<String> {

@@ -7,9 +7,9 @@ use async_stream::try_stream;
 use futures::stream::BoxStream;
 use prost::Message as _;
 use stentor_journal::{Cursor, Database, DatabaseError, Place, Snapshot, Summary};
-use stentor_mvcc::LogPosition;
 use stentor_mvcc::engine::Engine;
 use stentor_mvcc::snapshot::SnapshotReader;
+use stentor_mvcc::{Hashed, LogPosition};
 use stentor_state::snapshot::RestoreOptions;
 use stentor_state::{Store, View, version};
 use stentor_transport::metrics::GaugeGuard;
@@ -18,30 +18,30 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{info, warn};
 
-use super::error::within;
-use super::{Command, Journal, JournalError, Loaded, cursor_of};
+use super::outage::with_timeout;
+use super::{Command, Journal, LoadedSnapshot, cursor_of};
 use crate::cluster::BEFORE_FIRST;
 use crate::environment::{Environment, Stopping};
-use crate::node::Local;
-use crate::peers::ReceivedStore;
-use crate::proposals::{Halt, Part};
-use crate::replication::incoming;
-use crate::storage::Received;
+use crate::error::{Halt, JournalError};
+use crate::integrity::Integrity;
+use crate::local::{LocalState, Part};
+use crate::replication::snapshot::receive;
+use crate::storage::{Received, ReceivedStore};
 
-/// Maximum size of a piece in bytes.
-const PIECE_BYTES: u64 = 1 << 20;
+/// Maximum size of a chunk in bytes.
+const MAX_CHUNK_BYTES: u64 = 1 << 20;
 
-/// Minimum number of pieces, so that small snapshots exercise the same code as large ones.
-const MIN_PIECES: u64 = 4;
+/// Minimum number of chunks, so that small snapshots exercise the same code as large ones.
+const MIN_CHUNKS: u64 = 4;
 
-/// Time limit of a call that concerns a snapshot.
-pub(super) const CALL_TIME: Duration = Duration::from_secs(20);
+/// Timeout of each call for a snapshot.
+pub(super) const SNAPSHOT_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Size of rows in bytes that justifies a snapshot, however few entries they have.
-const MANY_BYTES: u64 = 64 << 20;
+const SNAPSHOT_BYTES: u64 = 64 << 20;
 
 /// Minimum time between two snapshots, in election timeouts. A member that is stopped for less keeps its cache.
-const PAUSE: u32 = 10;
+const PAUSE_TIMEOUTS: u32 = 10;
 
 /// Maximum number of times that failures double the pause before the next attempt.
 const MAX_DOUBLINGS: u32 = 5;
@@ -52,18 +52,18 @@ pub(super) fn summary_of(snapshot: Option<&Snapshot>) -> Summary {
 
 /// Writes snapshots while this member leads. Never returns.
 pub(super) async fn run_writer(journal: Arc<Journal>) {
-    let Local { settings, environment, metrics, .. } = &*journal.local;
-    let mut outlook = journal.outlook.subscribe();
+    let LocalState { settings, environment, metrics, .. } = &*journal.local;
+    let mut state = journal.state.subscribe();
     let mut failures = 0;
     // The sender lives as long as `journal`.
-    while outlook.changed().await.is_ok() {
-        let previous = outlook.borrow_and_update().snapshot.clone();
-        if !journal.local.is_leader() || !is_due(&journal.local, summary_of(previous.as_ref())) {
+    while state.changed().await.is_ok() {
+        let previous = state.borrow_and_update().snapshot.clone();
+        if !journal.local.is_leader() || !is_due(&journal, summary_of(previous.as_ref())) {
             continue;
         }
         // The rows after the previous snapshot stay, for members that lag or are still loading it.
         let obsolete = previous.map_or(0, |previous| previous.place.position);
-        match write(&journal.local, &*journal.database).await {
+        match write(&journal).await {
             Ok(()) => {
                 failures = 0;
                 metrics.journal.snapshots.inc();
@@ -77,26 +77,34 @@ pub(super) async fn run_writer(journal: Arc<Journal>) {
                 metrics.journal.failed_snapshots.inc();
                 warn!(%error, "can't write a snapshot: retrying later. Until then, the journal grows");
                 if journal.local.is_leader() {
-                    // The pieces may be what fills the database. If this fails, the next attempt removes them.
+                    // The chunks may be what fills the database. If this fails, the next attempt removes them.
                     let _ = start(&*journal.database, environment).await;
                 }
             }
         }
-        sleep(settings.election_timeout * (PAUSE << failures.saturating_sub(1))).await;
+        sleep(settings.election_timeout * (PAUSE_TIMEOUTS << failures.saturating_sub(1))).await;
     }
 }
 
-/// Returns whether the rows since the last snapshot are as large as a new one. The cost per write is then constant.
-fn is_due(local: &Local, last: Summary) -> bool {
+/// Returns whether a snapshot is due. The rows since the last one must be larger than the store, which keeps the cost
+/// per write constant.
+fn is_due(Journal { local, integrity, .. }: &Journal, last: Summary) -> bool {
     let view = local.view();
     let entries = view.applied().index.saturating_sub(last.index);
     let bytes = cursor_of(view.journal_cursor()).bytes.saturating_sub(last.bytes);
-    // A snapshot would make this member's data that of all later ones, right or wrong.
-    let is_trusted = !local.integrity.is_disputed() && local.integrity.check().is_ok();
-    is_trusted && bytes > view.used_bytes() && (entries >= local.settings.snapshot_count || bytes >= MANY_BYTES)
+    is_intact(integrity)
+        && bytes > view.used_bytes()
+        && (entries >= local.settings.snapshot_count || bytes >= SNAPSHOT_BYTES)
 }
 
-async fn write(local: &Local, database: &dyn Database) -> Result<(), JournalError> {
+/// Returns whether nothing suggests that this member's data is corrupt. Members that start later would inherit it.
+fn is_intact(integrity: &Integrity) -> bool {
+    !integrity.is_disputed() && integrity.check().is_ok()
+}
+
+async fn write(journal: &Journal) -> Result<(), JournalError> {
+    let Journal { local, integrity, .. } = journal;
+    let database = &*journal.database;
     let store = local.store.clone();
     let begun = Instant::now();
     let opened = local.environment.workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")));
@@ -108,7 +116,7 @@ async fn write(local: &Local, database: &dyn Database) -> Result<(), JournalErro
     let snapshot =
         upload(database, reader, place, Summary { index, bytes, needs_bump: false }, &local.environment).await?;
     // Checked again, since a dispute may have begun during the upload, and reading the store may have found damage.
-    if local.integrity.is_disputed() || local.integrity.check().is_err() {
+    if !is_intact(integrity) {
         return Err(JournalError::Snapshot("the data of this member is in doubt"));
     }
     publish(database, snapshot).await?;
@@ -121,21 +129,21 @@ fn stopping(_: Stopping) -> JournalError {
     JournalError::Snapshot("the server is stopping")
 }
 
-/// Starts a draft, and removes the pieces of abandoned ones. Returns its id.
+/// Starts a draft, and removes the chunks of abandoned ones. Returns its id.
 async fn start(database: &dyn Database, environment: &Environment) -> Result<u64, DatabaseError> {
     let id = (environment.random)();
-    // From now on no earlier draft can be published, so it is safe to delete its pieces.
-    within(CALL_TIME, database.start_snapshot(id)).await?;
+    // From now on no earlier draft can be published, so it is safe to delete its chunks.
+    with_timeout(SNAPSHOT_CALL_TIMEOUT, database.start_snapshot(id)).await?;
     trim(database, 0).await?;
     Ok(id)
 }
 
 async fn trim(database: &dyn Database, through: u64) -> Result<(), DatabaseError> {
-    while within(CALL_TIME, database.trim(through)).await? {}
+    while with_timeout(SNAPSHOT_CALL_TIMEOUT, database.trim(through)).await? {}
     Ok(())
 }
 
-/// Writes the pieces of a snapshot, and reads them back.
+/// Writes the chunks of a snapshot, and reads them back.
 pub(super) async fn upload(
     database: &dyn Database,
     mut reader: SnapshotReader,
@@ -144,53 +152,53 @@ pub(super) async fn upload(
     environment: &Environment,
 ) -> Result<Snapshot, JournalError> {
     let id = start(database, environment).await?;
-    let piece_bytes = reader.remaining_bytes().div_ceil(MIN_PIECES).min(PIECE_BYTES) as usize;
+    let chunk_bytes = reader.remaining_bytes().div_ceil(MIN_CHUNKS).min(MAX_CHUNK_BYTES) as usize;
     let mut written = Vec::new();
     loop {
-        let step = environment.workers.blocking(move || (reader.next_chunk(piece_bytes), reader));
-        let (piece, rest) = step.await.map_err(stopping)?;
-        let Some(piece) = piece? else { break };
+        let step = environment.workers.blocking(move || (reader.next_chunk(chunk_bytes), reader));
+        let (chunk, rest) = step.await.map_err(stopping)?;
+        let Some(chunk) = chunk? else { break };
         let number = written.len() as u32;
-        let crc = crc32c::crc32c(&piece);
-        within(CALL_TIME, database.write_piece(id, number, piece)).await?;
+        let crc = crc32c::crc32c(&chunk);
+        with_timeout(SNAPSHOT_CALL_TIMEOUT, database.write_chunk(id, number, chunk)).await?;
         written.push(crc);
         reader = rest;
     }
     // Once the rows are trimmed, the database has no other copy of this data.
     for (number, crc) in (0..).zip(&written) {
-        match within(CALL_TIME, database.read_piece(id, number)).await? {
-            Some(piece) if crc32c::crc32c(&piece) == *crc => {}
+        match with_timeout(SNAPSHOT_CALL_TIMEOUT, database.read_chunk(id, number)).await? {
+            Some(chunk) if crc32c::crc32c(&chunk) == *crc => {}
             Some(_) => return Err(JournalError::Snapshot("the database has returned other bytes than were written")),
-            None => return Err(JournalError::Snapshot(OVERTAKEN)),
+            None => return Err(JournalError::Snapshot(SUPERSEDED)),
         }
     }
-    Ok(Snapshot { id, place, pieces: written.len() as u32, summary: summary.encode_to_vec().into() })
+    Ok(Snapshot { id, place, chunks: written.len() as u32, summary: summary.encode_to_vec().into() })
 }
 
-const OVERTAKEN: &str = "another one was started meanwhile, or the database has lost parts of it";
+const SUPERSEDED: &str = "another one was started meanwhile, or the database has lost parts of it";
 
 pub(super) async fn publish(database: &dyn Database, snapshot: Snapshot) -> Result<(), JournalError> {
-    let is_published = within(CALL_TIME, database.publish_snapshot(snapshot)).await?;
-    if is_published { Ok(()) } else { Err(JournalError::Snapshot(OVERTAKEN)) }
+    let is_published = with_timeout(SNAPSHOT_CALL_TIMEOUT, database.publish_snapshot(snapshot)).await?;
+    if is_published { Ok(()) } else { Err(JournalError::Snapshot(SUPERSEDED)) }
 }
 
 /// Loads the newest snapshot whenever the driver needs one. Returns only if this version can't use it.
 pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received>) {
-    let Local { settings, metrics, .. } = &*journal.local;
-    let mut outlook = journal.outlook.subscribe();
+    let LocalState { settings, metrics, .. } = &*journal.local;
+    let mut state = journal.state.subscribe();
     let mut failures = 0;
     let one_at_a_time = Arc::new(Semaphore::new(1));
     loop {
-        let needed = outlook.wait_for(|outlook| outlook.needs_snapshot && outlook.snapshot.is_some()).await;
-        let Some(snapshot) = needed.ok().and_then(|outlook| outlook.snapshot.clone()) else { return };
+        let needed = state.wait_for(|state| state.needs_snapshot && state.snapshot.is_some()).await;
+        let Some(snapshot) = needed.ok().and_then(|state| state.snapshot.clone()) else { return };
         let Ok(permit) = one_at_a_time.clone().acquire_owned().await else { return };
         let _loading = GaugeGuard::increment(&metrics.server.snapshot_apply_in_progress);
-        info!(position = snapshot.place.position, pieces = snapshot.pieces, "loading a snapshot from the database");
+        info!(position = snapshot.place.position, chunks = snapshot.chunks, "loading a snapshot from the database");
         match load(&journal.local, &*journal.database, &snapshot, &*received).await {
             Ok((engine, cursor, applied, contradicts)) => {
                 let (done, is_done) = oneshot::channel();
                 let store = ReceivedStore::new(engine, received.clone(), permit, done);
-                let install = Command::Install(Box::new(Loaded { store, cursor, applied, contradicts }));
+                let install = Command::Install(Box::new(LoadedSnapshot { store, cursor, applied, contradicts }));
                 if journal.send(install).await.is_err() || is_done.await.is_err() {
                     // The member is stopping.
                     return;
@@ -213,7 +221,7 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
     }
 }
 
-const MISSING_PIECE: &str = "a piece is missing, probably because there is a newer snapshot. If this lasts, keep the \
+const MISSING_CHUNK: &str = "a chunk is missing, probably because there is a newer snapshot. If this is_ongoing, keep the \
                              other members running, and see `The tables are damaged` in docs/guides/postgresql.md";
 
 enum LoadError {
@@ -228,25 +236,25 @@ fn failed(error: impl ToString) -> LoadError {
 /// Fills a new engine from a snapshot. Returns it with its cursor, its last entry, and whether it
 /// [`contradicts`] the cache.
 async fn load(
-    local: &Local,
+    local: &LocalState,
     database: &dyn Database,
     snapshot: &Snapshot,
     received: &dyn Received,
 ) -> Result<(Arc<dyn Engine>, Cursor, LogPosition, bool), LoadError> {
     let engine = received.begin().map_err(failed)?;
     stentor_state::set_identity(&*engine, &local.identity).map_err(failed)?;
-    let pieces: BoxStream<'_, Result<_, Status>> = Box::pin(try_stream! {
-        for number in 0..snapshot.pieces {
-            let piece = within(CALL_TIME, database.read_piece(snapshot.id, number)).await;
-            let piece = piece.map_err(|error| Status::unavailable(error.to_string()))?;
-            yield piece.ok_or_else(|| Status::not_found(MISSING_PIECE))?;
+    let chunks: BoxStream<'_, Result<_, Status>> = Box::pin(try_stream! {
+        for number in 0..snapshot.chunks {
+            let chunk = with_timeout(SNAPSHOT_CALL_TIMEOUT, database.read_chunk(snapshot.id, number)).await;
+            let chunk = chunk.map_err(|error| Status::unavailable(error.to_string()))?;
+            yield chunk.ok_or_else(|| Status::not_found(MISSING_CHUNK))?;
         }
     });
-    // The snapshot before the first row is a backup of another cluster.
+    // A snapshot at position 0 is a restored backup of another cluster.
     let is_backup = snapshot.place.position == 0;
     let options =
         RestoreOptions { drop_alarms: is_backup, applied: is_backup.then_some(BEFORE_FIRST), ..Default::default() };
-    let restored = incoming::receive(pieces, engine.clone(), local.environment.workers, options).await;
+    let restored = receive(chunks, engine.clone(), local.environment.workers, options).await;
     let applied = restored.map_err(|status| failed(status.message()))?.applied;
     version::check(version::of(&*engine).map_err(failed)?, local.settings.supported_version)
         .map_err(LoadError::TooNew)?;
@@ -267,8 +275,8 @@ async fn load(
     Ok((engine, cursor, applied, contradicts))
 }
 
-/// Returns whether a snapshot has other keys than the cache at the cache's revision. The rows that would show a loss are
-/// trimmed, and watchers must not continue in another history.
+/// Returns whether the keys of a snapshot differ from those of the cache, at the cache's revision. This is the only way
+/// to notice a loss once the rows are trimmed, and watchers must not continue in another history.
 fn contradicts(snapshot: Arc<dyn Engine>, supported_version: u32, own: &View) -> Result<bool, stentor_mvcc::Error> {
     if own.applied().index == 0 {
         return Ok(false);
@@ -279,5 +287,6 @@ fn contradicts(snapshot: Arc<dyn Engine>, supported_version: u32, own: &View) ->
         // Watchers learn that their history is compacted.
         return Ok(false);
     }
-    Ok(snapshot.revision() < at || snapshot.hash_kv(at.get())?.hash != own.hash_kv(at.get())?.hash)
+    Ok(snapshot.revision() < at
+        || snapshot.hash(Hashed::Pairs(Some(at)))?.hash != own.hash(Hashed::Pairs(Some(at)))?.hash)
 }

@@ -6,13 +6,13 @@ use stentor_harness::disk::FaultyDisk;
 
 use super::super::files::segment_name;
 use super::super::format::{FIRST_FRAME, SECTOR};
-use super::super::{Disk as _, Durability, Entry, Log, LogError, LogPosition, NOTE, Options, Remains};
+use super::super::{Disk as _, Durability, END_MARKER, Entry, Log, LogError, LogPosition, Options, SalvagedLog};
 use super::{ChangeGenerator, Content};
 
 /// Use small segments with few changes each. Preallocated zeros would waste time, because corrupting them has no
 /// effect.
 const OPTIONS: Options =
-    Options { segment_bytes: 4 << 10, cached_bytes: 0, write_ahead_bytes: 512, keeps_purged: false };
+    Options { segment_bytes: 4 << 10, cached_bytes: 0, preallocation_bytes: 512, keeps_purged: false };
 
 /// Creates a log with some segments, as a killed process leaves it. Returns its content too.
 fn log(seed: u64, last: Durability) -> (FaultyDisk, Content) {
@@ -41,6 +41,12 @@ fn entry(term: u64, index: u64) -> Entry {
     Entry { position: LogPosition { term, index }, data: vec![index as u8; 300].into(), ..Entry::default() }
 }
 
+/// Appends the next entry and syncs it.
+fn append(log: &mut Log, term: u64) {
+    let next = entry(term, log.last().index + 1);
+    log.append(None, &[next], Durability::Synced).unwrap();
+}
+
 /// Creates a log of three segments that are all needed. Returns a copy from before each append too.
 fn three_segments(options: Options) -> (FaultyDisk, Log, Vec<FaultyDisk>) {
     let disk = FaultyDisk::new();
@@ -48,13 +54,13 @@ fn three_segments(options: Options) -> (FaultyDisk, Log, Vec<FaultyDisk>) {
     let mut copies = Vec::new();
     while log.current.number < 3 || log.end < 2_000 {
         copies.push(disk.copy());
-        log.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
+        append(&mut log, 1);
     }
     (disk, log, copies)
 }
 
 fn files(disk: &FaultyDisk) -> BTreeMap<String, Vec<u8>> {
-    let names = disk.list().unwrap().into_iter().chain([NOTE.to_owned()]);
+    let names = disk.list().unwrap().into_iter().chain([END_MARKER.to_owned()]);
     names.filter_map(|name| Some((name.clone(), disk.contents(&name)?))).collect()
 }
 
@@ -82,12 +88,12 @@ fn is_refused(disk: &FaultyDisk, whole: &Content, what: &str, damage: impl FnOnc
     open(&damaged).map(|log| assert!(Content::of(&log).unwrap() == *whole, "{what} goes unnoticed")).is_err()
 }
 
-/// This needs no note, so it holds after a power failure and with --unsafe-no-fsync too.
+/// This needs no end marker, so it holds after a power failure and with --unsafe-no-fsync too.
 #[test]
 fn flipped_bits_are_detected_or_irrelevant() {
     for (seed, last) in [(1, Durability::Buffered), (2, Durability::Synced), (3, Durability::Synced)] {
         let (disk, whole) = log(seed, last);
-        assert!(seed == 3 || disk.delete(NOTE));
+        assert!(seed == 3 || disk.delete(END_MARKER));
         let mut refused = 0;
         for (name, bytes) in files(&disk) {
             for offset in 0..bytes.len() as u64 {
@@ -117,8 +123,8 @@ fn cut_zeroed_and_deleted_files_are_detected_or_irrelevant() {
 
 #[test]
 fn frames_know_the_length_of_their_file() {
-    let (disk, log, _) = three_segments(Options { write_ahead_bytes: 4 << 10, ..OPTIONS });
-    disk.delete(NOTE);
+    let (disk, log, _) = three_segments(Options { preallocation_bytes: 4 << 10, ..OPTIONS });
+    disk.delete(END_MARKER);
     for length in (2 * SECTOR as u64..log.current.bytes).step_by(8) {
         let cut = disk.copy();
         assert!(cut.cut(&segment_name(3), length));
@@ -153,12 +159,12 @@ fn missing_older_and_foreign_segments_are_detected() {
 }
 
 #[test]
-fn a_copy_that_went_another_way_is_detected() {
+fn a_diverged_copy_is_detected() {
     let (disk, ..) = three_segments(OPTIONS);
     let fork = disk.copy();
     for (disk, term) in [(&disk, 2), (&fork, 3)] {
         let mut log = open(disk).unwrap();
-        log.append(None, &[entry(term, log.last().index + 1)], Durability::Synced).unwrap();
+        append(&mut log, term);
     }
     disk.replace_directory(&fork);
     open(&disk).unwrap_err();
@@ -170,7 +176,7 @@ fn unknown_segments_are_never_removed() {
     let (other, mut other_log, _) = three_segments(OPTIONS);
     log.purge(log.last().index).unwrap();
     while other_log.current.number < 9 {
-        other_log.append(None, &[entry(1, other_log.last().index + 1)], Durability::Synced).unwrap();
+        append(&mut other_log, 1);
     }
     for name in [1, 4, 9].map(segment_name) {
         let mixed = disk.copy();
@@ -186,16 +192,16 @@ fn unknown_segments_are_never_removed() {
 fn a_damaged_log_is_never_taken_for_none() {
     let (disk, _, copies) = three_segments(OPTIONS);
     let first = segment_name(1);
-    // Any note proves that there was a log.
+    // Any end marker proves that there was a log.
     for length in [0, FIRST_FRAME as u64] {
         let damaged = copies[0].copy();
-        assert!(damaged.cut(&first, length) && damaged.cut(NOTE, 0));
+        assert!(damaged.cut(&first, length) && damaged.cut(END_MARKER, 0));
         open(&damaged).unwrap_err();
     }
     // So does anything after the first frame, and any other file.
     for part in [0..FIRST_FRAME as u64, FIRST_FRAME as u64..FIRST_FRAME as u64 + 64] {
         let damaged = copies[1].copy();
-        assert!(damaged.delete(NOTE) && damaged.zero(&first, part));
+        assert!(damaged.delete(END_MARKER) && damaged.zero(&first, part));
         open(&damaged).unwrap_err();
     }
     disk.clear();
@@ -204,29 +210,31 @@ fn a_damaged_log_is_never_taken_for_none() {
 }
 
 #[test]
-fn a_useless_note_is_replaced() {
+fn a_useless_end_marker_is_replaced() {
     let (disk, log, copies) = three_segments(OPTIONS);
     let (other, ..) = three_segments(OPTIONS);
-    for note in [None, Some(Vec::new()), Some(vec![0; 40]), copies[0].contents(NOTE), other.contents(NOTE)] {
+    for end_marker in
+        [None, Some(Vec::new()), Some(vec![0; 40]), copies[0].contents(END_MARKER), other.contents(END_MARKER)]
+    {
         let disk = disk.copy();
-        disk.delete(NOTE);
-        note.into_iter().for_each(|note| disk.put(NOTE, note));
+        disk.delete(END_MARKER);
+        end_marker.into_iter().for_each(|end_marker| disk.put(END_MARKER, end_marker));
         let mut opened = open(&disk).unwrap();
         assert_eq!(opened.last(), log.last());
         let before = disk.copy();
-        opened.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
+        append(&mut opened, 1);
         disk.replace_directory(&before);
         open(&disk).unwrap_err();
     }
-    // The caller sees from the id that the log is the wrong one, so the note is still needed.
-    let note = disk.contents(NOTE);
+    // The caller sees from the id that the log is the wrong one, so the end marker is still needed.
+    let end_marker = disk.contents(END_MARKER);
     disk.replace_directory(&other);
     assert_ne!(open(&disk).unwrap().id(), log.id());
-    assert_eq!(disk.contents(NOTE), note);
+    assert_eq!(disk.contents(END_MARKER), end_marker);
 }
 
 #[test]
-fn the_note_survives_a_power_failure_after_a_clean_stop_or_an_idle_moment() {
+fn the_end_marker_survives_a_power_failure_after_a_clean_stop_or_an_idle_moment() {
     for is_stopped in [false, true] {
         let (disk, mut log, _) = three_segments(OPTIONS);
         while !log.is_prepared() {
@@ -235,7 +243,7 @@ fn the_note_survives_a_power_failure_after_a_clean_stop_or_an_idle_moment() {
         let end = log.end;
         log.append(None, &[entry(1, log.last().index + 1)], Durability::Buffered).unwrap();
         if is_stopped {
-            log.settle().unwrap();
+            log.sync_all().unwrap();
         }
         // Loses everything that is not synced.
         disk.crash(&mut || 0);
@@ -247,9 +255,9 @@ fn the_note_survives_a_power_failure_after_a_clean_stop_or_an_idle_moment() {
 #[test]
 fn a_refused_log_is_still_refused_after_a_power_failure() {
     let (disk, mut log, _) = three_segments(OPTIONS);
-    log.settle().unwrap();
+    log.sync_all().unwrap();
     let older = disk.copy();
-    log.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
+    append(&mut log, 1);
     disk.replace_directory(&older);
     open(&disk).unwrap_err();
     disk.crash(&mut || 0);
@@ -262,7 +270,7 @@ fn torn_appends_are_not_damage() {
     let (disk, mut log, _) = three_segments(OPTIONS);
     log.purge(log.last().index).unwrap();
     while log.current.number < 4 {
-        log.append(None, &[entry(1, log.last().index + 1)], Durability::Synced).unwrap();
+        append(&mut log, 1);
     }
     let before = disk.copy();
     let last = log.last();
@@ -288,38 +296,40 @@ fn torn_appends_are_not_damage() {
     }
 }
 
-fn remains(disk: &FaultyDisk, id: Option<u64>, after: LogPosition) -> Vec<Entry> {
-    let remains = Remains::find(disk, id, after).unwrap();
+fn salvaged(disk: &FaultyDisk, id: Option<u64>, after: LogPosition) -> Vec<Entry> {
+    let salvaged = SalvagedLog::find(disk, id, after).unwrap();
     let mut entries = Vec::new();
-    while after.index + (entries.len() as u64) < remains.last().index {
-        entries.extend(remains.entries(after.index + 1 + entries.len() as u64).unwrap());
+    while after.index + (entries.len() as u64) < salvaged.last().index {
+        entries.extend(salvaged.entries(after.index + 1 + entries.len() as u64).unwrap());
     }
     entries
 }
 
 #[test]
-fn all_entries_of_an_intact_log_remain() {
+fn all_entries_of_an_intact_log_are_salvaged() {
     for seed in 1..=100 {
         let (disk, whole) = log(seed, Durability::Synced);
         let positions = [whole.start].into_iter().chain(whole.entries.iter().map(|entry| entry.position));
         for (nth, after) in positions.enumerate() {
-            assert!(remains(&disk, None, after) == whole.entries[nth..], "seed {seed}, after {after:?}");
+            assert!(salvaged(&disk, None, after) == whole.entries[nth..], "seed {seed}, after {after:?}");
         }
     }
 }
 
 #[test]
-fn entries_remain_up_to_the_first_damage_that_matters() {
+fn entries_are_salvaged_up_to_the_first_damage_that_matters() {
     let (disk, log, _) = three_segments(OPTIONS);
     let entries = Content::of(&log).unwrap().entries;
-    let (place, _) = log.index.find(12).unwrap();
-    assert!(disk.flip(&segment_name(place.segment), place.offset + 200, 1) && disk.zero(&segment_name(1), 0..512));
+    let (location, _) = log.index.find(12).unwrap();
+    assert!(
+        disk.flip(&segment_name(location.segment), location.offset + 200, 1) && disk.zero(&segment_name(1), 0..512)
+    );
     let after = |index| LogPosition { term: 1, index };
-    assert!(remains(&disk, None, after(3)) == entries[3..11]);
-    assert!(remains(&disk, None, after(11)).is_empty());
-    assert!(remains(&disk, None, after(12)) == entries[12..]);
-    assert!(remains(&disk, Some(log.id() ^ 1), after(3)).is_empty(), "another log");
-    assert!(remains(&disk, None, LogPosition { term: 2, index: 3 }).is_empty(), "entries of an earlier leader");
+    assert!(salvaged(&disk, None, after(3)) == entries[3..11]);
+    assert!(salvaged(&disk, None, after(11)).is_empty());
+    assert!(salvaged(&disk, None, after(12)) == entries[12..]);
+    assert!(salvaged(&disk, Some(log.id() ^ 1), after(3)).is_empty(), "another log");
+    assert!(salvaged(&disk, None, LogPosition { term: 2, index: 3 }).is_empty(), "entries of an earlier leader");
 }
 
 #[test]
@@ -330,7 +340,7 @@ fn entries_of_different_leaders_are_not_joined_across_damage() {
         log.append(None, &[entry(term, index)], Durability::Synced).unwrap();
     }
     assert!(disk.flip(&segment_name(1), log.index.find(2).unwrap().0.offset, 1));
-    assert!(remains(&disk, None, LogPosition::default()) == [entry(1, 1), entry(1, 2)]);
+    assert!(salvaged(&disk, None, LogPosition::default()) == [entry(1, 1), entry(1, 2)]);
 }
 
 #[test]

@@ -33,12 +33,12 @@ impl Disk for FaultyDisk {
         log::Disk::sync(self)
     }
 
-    fn open_note(&self) -> io::Result<Arc<dyn File>> {
-        log::Disk::open_note(self).map(wrap)
+    fn open_end_marker(&self) -> io::Result<Arc<dyn File>> {
+        log::Disk::open_end_marker(self).map(wrap)
     }
 
-    fn create_note(&self) -> io::Result<Arc<dyn File>> {
-        log::Disk::create_note(self).map(wrap)
+    fn create_end_marker(&self) -> io::Result<Arc<dyn File>> {
+        log::Disk::create_end_marker(self).map(wrap)
     }
 }
 

@@ -61,7 +61,7 @@ impl Run {
         let options = Options {
             segment_bytes: [4 << 10, 8 << 10, 20 << 10][chance.below(3) as usize],
             cached_bytes: [0, 600, 5_000, 1 << 20][chance.below(4) as usize],
-            write_ahead_bytes: [0, 512, 4 << 10, 64 << 10][chance.below(4) as usize],
+            preallocation_bytes: [0, 512, 4 << 10, 64 << 10][chance.below(4) as usize],
             keeps_purged: false,
         };
         let start = if chance.one_in(2) { LogPosition::default() } else { LogPosition { term: 3, index: 40 } };

@@ -9,12 +9,12 @@ use rand::{Rng, SeedableRng};
 use stentor_harness::disk::FaultyDisk;
 
 use super::super::{
-    Disk as _, Durability, Entry, HardState, Log, LogError, LogPosition, Options, ReadError, Reading, Unavailable,
+    Disk as _, Durability, Entry, HardState, Log, LogError, LogPosition, Options, ReadError, ReadOnlyLog, Unavailable,
 };
 use super::Content;
 
 const SMALL: Options =
-    Options { segment_bytes: 8 << 10, cached_bytes: 0, write_ahead_bytes: 2 << 10, keeps_purged: false };
+    Options { segment_bytes: 8 << 10, cached_bytes: 0, preallocation_bytes: 2 << 10, keeps_purged: false };
 
 fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     Entry { position: LogPosition { term, index }, data: Bytes::from(vec![index as u8; bytes]), ..Entry::default() }
@@ -26,8 +26,13 @@ fn created(options: Options) -> (FaultyDisk, Log) {
     (disk, log)
 }
 
-fn opened(disk: &FaultyDisk) -> Result<Option<Log>, LogError> {
-    Log::open(Arc::new(disk.clone()), SMALL)
+fn reopened(disk: &FaultyDisk) -> Log {
+    Log::open(Arc::new(disk.clone()), SMALL).unwrap().unwrap()
+}
+
+/// Appends one entry and syncs it.
+fn append(log: &mut Log, term: u64, index: u64, bytes: usize) -> Result<(), LogError> {
+    log.append(None, &[entry(term, index, bytes)], Durability::Synced)
 }
 
 #[test]
@@ -36,12 +41,12 @@ fn log_ids_are_unique_and_permanent() {
     let id = log.id();
     assert_ne!(id, created(SMALL).1.id());
     for index in 1..=200 {
-        log.append(None, &[entry(1, index, 256)], Durability::Synced).unwrap();
+        append(&mut log, 1, index, 256).unwrap();
     }
     log.purge(200).unwrap();
     log.reset(LogPosition { term: 2, index: 1_000 }, HardState::default()).unwrap();
     drop(log);
-    assert_eq!(opened(&disk).unwrap().unwrap().id(), id);
+    assert_eq!(reopened(&disk).id(), id);
 }
 
 #[test]
@@ -63,7 +68,7 @@ fn prepared_files_save_work_during_appends() {
     for index in 1..=200 {
         while log.prepare().unwrap() {}
         let writes = disk.writes();
-        log.append(None, &[entry(1, index, 256)], Durability::Synced).unwrap();
+        append(&mut log, 1, index, 256).unwrap();
         costly += u64::from(disk.writes() > writes + 1);
     }
     let segments = disk.list().unwrap().iter().filter(|name| name.ends_with(".log")).count() as u64;
@@ -76,13 +81,13 @@ fn new_logs_are_small_and_recycle_purged_segments() {
     assert!(created(Options::default()).1.bytes() < 1 << 20);
     let (disk, mut log) = created(SMALL);
     for index in 1..=1_000 {
-        log.append(None, &[entry(1, index, 100)], Durability::Synced).unwrap();
+        append(&mut log, 1, index, 100).unwrap();
         log.purge(index.saturating_sub(10)).unwrap();
         assert!(log.bytes() <= 4 * SMALL.segment_bytes, "{}", log.bytes());
     }
     assert!(disk.list().unwrap().len() <= 4);
     let disk = disk.copy();
-    let log = opened(&disk).unwrap().unwrap();
+    let log = reopened(&disk);
     assert_eq!((log.start().index, log.last().index), (990, 1_000));
 }
 
@@ -91,7 +96,7 @@ fn purging_the_excess_keeps_the_newest_bytes() {
     let (_disk, mut log) = created(SMALL);
     let limit = 5 * SMALL.segment_bytes;
     for index in 1..=200 {
-        log.append(None, &[entry(1, index, 1 << 10)], Durability::Synced).unwrap();
+        append(&mut log, 1, index, 1 << 10).unwrap();
         log.purge(log.excess(limit)).unwrap();
         // A file has room for six entries.
         let kept = index - log.start().index;
@@ -119,15 +124,15 @@ fn purged_entries_can_be_read_if_their_files_are_kept() {
     log.append(None, &after, Durability::Synced).unwrap();
     drop(log);
 
-    let reading = Reading::of(Arc::new(disk.clone())).unwrap().unwrap();
+    let reading = ReadOnlyLog::open(Arc::new(disk.clone())).unwrap().unwrap();
     let spans: Vec<_> = reading.spans().iter().map(|span| (span.first(), span.last(), span.commit())).collect();
     assert_eq!(spans, [(1, 300, 299), (301, 302, 300)]);
     assert_eq!(reading.entries(&reading.spans()[0], 1, u64::MAX).unwrap(), entries);
     assert_eq!(reading.entries(&reading.spans()[1], 301, u64::MAX).unwrap(), after);
 
     // Opening the log without the option removes the files.
-    drop(opened(&disk).unwrap().unwrap());
-    let reading = Reading::of(Arc::new(disk)).unwrap().unwrap();
+    drop(reopened(&disk));
+    let reading = ReadOnlyLog::open(Arc::new(disk)).unwrap().unwrap();
     assert!(reading.spans()[0].first() > 200, "{:?}", reading.spans());
 }
 
@@ -143,7 +148,7 @@ fn invalid_calls_change_nothing() {
     assert!(matches!(log.purge(4), Err(LogError::Misplaced { index: 4, .. })));
     let before = Content::of(&log).unwrap();
     drop(log);
-    assert_eq!(Content::of(&opened(&disk).unwrap().unwrap()).unwrap(), before);
+    assert_eq!(Content::of(&reopened(&disk)).unwrap(), before);
 }
 
 #[test]
@@ -165,11 +170,11 @@ fn missing_entries_are_reported_as_purged_or_beyond_the_end() {
 fn large_appends_get_a_segment_of_their_size() {
     let (disk, mut log) = created(SMALL);
     for index in 1..=3 {
-        log.append(None, &[entry(1, index, 50_000)], Durability::Synced).unwrap();
+        append(&mut log, 1, index, 50_000).unwrap();
     }
     let before = Content::of(&log).unwrap();
     drop(log);
-    assert_eq!(Content::of(&opened(&disk).unwrap().unwrap()).unwrap(), before);
+    assert_eq!(Content::of(&reopened(&disk)).unwrap(), before);
 }
 
 #[test]
@@ -179,29 +184,29 @@ fn full_disks_refuse_entries_but_allow_purging() {
     disk.set_capacity(Some(4 * SMALL.segment_bytes));
     let full = loop {
         index += 1;
-        if let Err(error) = log.append(None, &[entry(1, index, 300)], Durability::Synced) {
+        if let Err(error) = append(&mut log, 1, index, 300) {
             break error;
         }
     };
     assert!(matches!(full, LogError::Exhausted(_)), "{full}");
     log.purge(index - 1).unwrap();
-    log.append(None, &[entry(1, index, 300)], Durability::Synced).unwrap();
+    append(&mut log, 1, index, 300).unwrap();
     assert_eq!((log.start().index, log.last().index), (index - 1, index));
 }
 
 #[test]
 fn failed_logs_refuse_changes_until_reopened() {
     let (disk, mut log) = created(SMALL);
-    log.append(None, &[entry(1, 1, 10)], Durability::Synced).unwrap();
+    append(&mut log, 1, 1, 10).unwrap();
     disk.fail_sync(0, io::ErrorKind::Other);
-    let failed = log.append(None, &[entry(1, 2, 10)], Durability::Synced);
+    let failed = append(&mut log, 1, 2, 10);
     assert!(matches!(failed, Err(LogError::Io { action: "sync", .. })), "{failed:?}");
     for refused in [log.append(None, &[], Durability::Synced), log.sync(), log.purge(1), log.prepare().map(drop)] {
         assert!(matches!(refused, Err(LogError::Failed { .. })), "{refused:?}");
     }
     assert_eq!(log.entries(1, 2, 0).unwrap(), [entry(1, 1, 10)]);
     drop(log);
-    let log = opened(&disk).unwrap().unwrap();
+    let log = reopened(&disk);
     // The entry was written, and opening has made it durable.
     assert_eq!(log.last().index, 2);
     drop(log);
@@ -210,14 +215,14 @@ fn failed_logs_refuse_changes_until_reopened() {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         state >> 33
     });
-    assert_eq!(opened(&disk).unwrap().unwrap().last().index, 2);
+    assert_eq!(reopened(&disk).last().index, 2);
 }
 
 #[test]
 fn discarded_frames_never_reappear() {
     // Frames have equal sizes, so an old one starts exactly where a new one ends.
     let (disk, mut log) = created(SMALL);
-    log.append(None, &[entry(1, 1, 4)], Durability::Synced).unwrap();
+    append(&mut log, 1, 1, 4).unwrap();
     let end = log.end;
     log.append(None, &[entry(1, 2, 4)], Durability::Buffered).unwrap();
     log.append(None, &[entry(1, 3, 4)], Durability::Buffered).unwrap();
@@ -227,14 +232,14 @@ fn discarded_frames_never_reappear() {
     // Lose the first of the three.
     let name = "0000000000000001.log";
     (end..end + frame).for_each(|offset| assert!(disk.flip(name, offset, 0x55)));
-    let mut log = opened(&disk).unwrap().unwrap();
+    let mut log = reopened(&disk);
     assert_eq!(log.last().index, 1);
     // The frame of the opening is shorter. Fill the space up to the third old frame.
     let filling = (end + 2 * frame - log.end).checked_sub(100).unwrap() as usize;
-    log.append(None, &[entry(2, 2, filling)], Durability::Synced).unwrap();
+    append(&mut log, 2, 2, filling).unwrap();
     assert_eq!(log.end, end + 2 * frame);
     drop(log);
-    let log = opened(&disk).unwrap().unwrap();
+    let log = reopened(&disk);
     assert_eq!(log.last(), LogPosition { term: 2, index: 2 });
 }
 
@@ -243,27 +248,27 @@ fn discarded_frames_never_reappear() {
 fn an_unfinished_segment_does_not_hide_later_appends() {
     for seed in 0..100 {
         let (disk, mut log) = created(SMALL);
-        log.append(None, &[entry(1, 1, 5_000)], Durability::Synced).unwrap();
+        append(&mut log, 1, 1, 5_000).unwrap();
         // Creating the file and filling it with zeros succeed.
         disk.fail_write(2, io::ErrorKind::StorageFull);
-        let refused = log.append(None, &[entry(1, 2, 5_000)], Durability::Synced);
+        let refused = append(&mut log, 1, 2, 5_000);
         assert!(matches!(refused, Err(LogError::Exhausted(_))), "{refused:?}");
-        log.append(None, &[entry(1, 2, 1)], Durability::Synced).unwrap();
+        append(&mut log, 1, 2, 1).unwrap();
         let mut rng = StdRng::seed_from_u64(seed);
         disk.crash(&mut || rng.random());
-        assert_eq!(opened(&disk).unwrap().unwrap().last().index, 2);
+        assert_eq!(reopened(&disk).last().index, 2);
     }
 }
 
 #[test]
 fn a_log_fails_if_an_unfinished_segment_may_come_back() {
     let (disk, mut log) = created(SMALL);
-    log.append(None, &[entry(1, 1, 5_000)], Durability::Synced).unwrap();
+    append(&mut log, 1, 1, 5_000).unwrap();
     // The write of the header fails, and so does the removal of its file.
     disk.fail_write(2, io::ErrorKind::StorageFull);
     disk.fail_write(0, io::ErrorKind::StorageFull);
-    log.append(None, &[entry(1, 2, 5_000)], Durability::Synced).unwrap_err();
-    let refused = log.append(None, &[entry(1, 2, 1)], Durability::Synced);
+    append(&mut log, 1, 2, 5_000).unwrap_err();
+    let refused = append(&mut log, 1, 2, 1);
     assert!(matches!(refused, Err(LogError::Failed { .. })), "{refused:?}");
 }
 
@@ -274,14 +279,14 @@ fn a_spare_file_does_not_hide_later_appends() {
     for seed in 0..200 {
         let mut rng = StdRng::seed_from_u64(seed);
         let (disk, mut log) = created(SMALL);
-        log.append(None, &[entry(1, 1, 5_000)], Durability::Synced).unwrap();
+        append(&mut log, 1, 1, 5_000).unwrap();
         while log.prepare().unwrap() {}
         for index in [2, 3] {
-            log.append(None, &[entry(1, index, 1)], Durability::Synced).unwrap();
+            append(&mut log, 1, index, 1).unwrap();
             disk.fail_sync(rng.random_range(0..2), io::ErrorKind::Other);
-            let appended = log.append(None, &[entry(1, index + 1, 5_000)], Durability::Synced);
+            let appended = append(&mut log, 1, index + 1, 5_000);
             disk.crash(&mut || rng.random());
-            log = opened(&disk).unwrap().unwrap();
+            log = reopened(&disk);
             assert!(log.last().index >= index + u64::from(appended.is_ok()), "seed {seed}");
         }
     }
@@ -295,7 +300,7 @@ fn newer_log_versions_are_refused() {
     let mut segment = disk.contents(&name).unwrap();
     segment[8] = 2;
     disk.put(&name, super::super::parse::with_right_checksums(&segment));
-    assert!(disk.delete(super::super::NOTE));
-    let refused = opened(&disk).map(drop);
+    assert!(disk.delete(super::super::END_MARKER));
+    let refused = Log::open(Arc::new(disk), SMALL).map(drop);
     assert!(matches!(refused, Err(LogError::Version { found: 2, supported: 1, .. })), "{refused:?}");
 }

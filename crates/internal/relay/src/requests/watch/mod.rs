@@ -1,14 +1,14 @@
 //! Serves watches from the local store.
 //!
-//! The local watch service does almost everything. On the way to it, `requests.rs` asks the source for the permission of
-//! each new watcher, and `verdict.rs` lets the service refuse it at its place in the stream.
+//! The local watch service does almost everything. On the way to it, `requests.rs` asks the source for the permission
+//! of each new watcher, and `decision.rs` lets the service refuse it at its place in the stream.
 //!
 //! Through `source.rs`, the service gets the events that the copy lacks: those before its history, and those of keys
 //! without the prefix.
 
+mod decision;
 mod requests;
 mod source;
-mod verdict;
 
 use std::sync::Arc;
 
@@ -16,11 +16,11 @@ use axum::body::Body;
 use axum::middleware::Next;
 use http::{Request, Response};
 use stentor_transport::ClientId;
-use stentor_watch::{Authority, Source};
+use stentor_watch::engine::{Authority, Source};
 
+use self::decision::Decision;
 use self::requests::WatchRequests;
 use self::source::CallerSource;
-use self::verdict::Verdict;
 use super::Requests;
 use super::credentials::Credentials;
 
@@ -32,12 +32,12 @@ impl Requests {
     /// Serves a watch call.
     pub(super) async fn watch(&self, request: Request<Body>, next: Next) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
-        let verdict = Arc::<Verdict>::default();
+        let decision = Arc::<Decision>::default();
         let caller = Credentials::of(&parts.headers);
-        parts.extensions.insert::<Arc<dyn Authority>>(verdict.clone());
+        parts.extensions.insert::<Arc<dyn Authority>>(decision.clone());
         let client = parts.extensions.get::<ClientId>().copied().unwrap_or_default();
         parts.extensions.insert::<Arc<dyn Source>>(Arc::new(CallerSource::new(self.clone(), caller.clone(), client)));
-        let requests = WatchRequests::pass_on(self.clone(), caller, verdict, body);
+        let requests = WatchRequests::pass_on(self.clone(), caller, decision, body);
         next.run(Request::from_parts(parts, requests)).await
     }
 }

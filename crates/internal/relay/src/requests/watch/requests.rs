@@ -15,31 +15,31 @@ use stentor_proto::grpc::framing;
 use stentor_proto::{EtcdError, KeyInterval};
 use tokio::time::sleep;
 
-use super::verdict::Verdict;
+use super::decision::Decision;
 use crate::requests::credentials::Credentials;
 use crate::requests::permissions::MAX_RANGES;
 use crate::requests::{Requests, messages};
 
 /// Pause before the source is asked again for the permission of a watcher.
-const RETRY_TIME: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The requests of a watch call.
 pub(super) struct WatchRequests {
     layer: Requests,
     caller: Credentials,
-    verdict: Arc<Verdict>,
+    decision: Arc<Decision>,
     body: Body,
     /// Received messages that have not been handled. The connection delivers only whole messages.
     received: Bytes,
-    /// Set if the source has permitted all watchers in these messages together, so that they needn't ask one by one. The
-    /// value is the number of changes of permissions until then.
+    /// Set if the source has permitted all watchers in these messages together, so that they needn't ask one by one.
+    /// The value is the number of changes of permissions until then.
     permitted_after: Option<u64>,
 }
 
 impl WatchRequests {
     /// Returns the requests in `body` for the local service.
-    pub(super) fn pass_on(layer: Requests, caller: Credentials, verdict: Arc<Verdict>, body: Body) -> Body {
-        let requests = WatchRequests { layer, caller, verdict, body, received: Bytes::new(), permitted_after: None };
+    pub(super) fn pass_on(layer: Requests, caller: Credentials, decision: Arc<Decision>, body: Body) -> Body {
+        let requests = WatchRequests { layer, caller, decision, body, received: Bytes::new(), permitted_after: None };
         messages::body(stream::unfold(requests, async |mut requests| {
             let next = requests.next().await?;
             Some((next.map(Frame::data), requests))
@@ -74,17 +74,17 @@ impl WatchRequests {
         let messages = std::iter::from_fn(|| framing::split_first(&mut received));
         let creates: Vec<_> = messages.filter_map(|message| create_of(&message)).collect();
         let changes = self.layer.permissions.changes();
-        let questions = creates.chunks(MAX_RANGES).map(|creates| refusal(&self.layer, &self.caller, creates));
-        let is_permitted = creates.len() > 1 && join_all(questions).await.iter().all(Option::is_none);
+        let checks = creates.chunks(MAX_RANGES).map(|creates| refusal(&self.layer, &self.caller, creates));
+        let is_permitted = creates.len() > 1 && join_all(checks).await.iter().all(Option::is_none);
         self.permitted_after = is_permitted.then_some(changes);
     }
 
     /// Obtains the source's decision about a new watcher.
     async fn prepare(&mut self, message: &Bytes) {
         if self.permitted_after == Some(self.layer.permissions.changes()) {
-            self.verdict.set(None);
+            self.decision.set(None);
         } else if let Some(create) = create_of(message) {
-            self.verdict.set(refusal(&self.layer, &self.caller, &[create]).await);
+            self.decision.set(refusal(&self.layer, &self.caller, &[create]).await);
         }
     }
 }
@@ -118,7 +118,7 @@ async fn refusal(layer: &Requests, caller: &Credentials, creates: &[WatchCreateR
             // The stream may have checked its watchers for this change already, without the new one.
             Ok(()) if layer.permissions.changes() != changes => {}
             Ok(()) => return None,
-            Err(failure) if failure.code() == tonic::Code::Unavailable => sleep(RETRY_TIME).await,
+            Err(failure) if failure.code() == tonic::Code::Unavailable => sleep(RETRY_DELAY).await,
             Err(refusal) => {
                 return Some(EtcdError::from_text(refusal.message()).unwrap_or(EtcdError::PermissionDenied));
             }

@@ -14,7 +14,7 @@ use stentor_proto::etcdserverpb::WatchCreateRequest;
 use stentor_proto::etcdserverpb::watch_create_request::FilterType;
 use stentor_proto::{KeyInterval, Revision};
 use stentor_transport::ClientId;
-use stentor_watch::{Feed, FeedItem, PermissionCheck, Source};
+use stentor_watch::engine::{PermissionCheck, Source, SourceItem, SourceWatch};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -33,7 +33,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 /// Time without events or progress after which a watcher that is catching up moves to a stream of its own. The source
 /// may ignore progress requests while another watcher of the stream starts after its newest revision.
-const STALL_TIME: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The source as one caller sees it.
 pub(super) struct CallerSource {
@@ -55,7 +55,7 @@ impl Source for CallerSource {
         self.layer.relay.source().is_copied(range)
     }
 
-    fn watch(&self, request: WatchCreateRequest) -> Box<dyn Feed> {
+    fn watch(&self, request: WatchCreateRequest) -> Box<dyn SourceWatch> {
         let layer = self.layer.clone();
         let client = self.client;
         Box::new(SourceFeed { layer, client, request, items: None, progress: Arc::default() })
@@ -90,12 +90,12 @@ struct SourceFeed {
     /// Starts after the last item that the stream has taken.
     request: WatchCreateRequest,
     /// `None` until the stream wants an item.
-    items: Option<ReadAhead<FeedItem>>,
+    items: Option<ReadAhead<SourceItem>>,
     progress: Arc<Notify>,
 }
 
-impl Feed for SourceFeed {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<FeedItem> {
+impl SourceWatch for SourceFeed {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<SourceItem> {
         loop {
             let read_ahead = self.items.get_or_insert_with(|| {
                 let Requests { relay, backpressure, waiting_bytes, .. } = &self.layer;
@@ -112,8 +112,10 @@ impl Feed for SourceFeed {
             match ready!(read_ahead.poll_next_unpin(cx)) {
                 Some(Ok(item)) => {
                     let last = match &item {
-                        FeedItem::Events(events) => events.last().and_then(|e| e.kv.as_ref()).map(|kv| kv.mod_revision),
-                        FeedItem::Progress(revision) => Some(revision.get()),
+                        SourceItem::Events(events) => {
+                            events.last().and_then(|e| e.kv.as_ref()).map(|kv| kv.mod_revision)
+                        }
+                        SourceItem::Progress(revision) => Some(revision.get()),
                         _ => None,
                     };
                     let next = last.unwrap_or(0).saturating_add(1);
@@ -122,7 +124,7 @@ impl Feed for SourceFeed {
                 }
                 // The source sends the events again.
                 Some(Err(Discarded)) => self.items = None,
-                None => return Poll::Ready(FeedItem::Lost),
+                None => return Poll::Ready(SourceItem::Lost),
             }
         }
     }
@@ -132,9 +134,9 @@ impl Feed for SourceFeed {
     }
 }
 
-fn size(item: &FeedItem) -> usize {
+fn size(item: &SourceItem) -> usize {
     match item {
-        FeedItem::Events(events) => events.iter().map(|event| event.encoded_len() + size_of_val(event)).sum(),
+        SourceItem::Events(events) => events.iter().map(|event| event.encoded_len() + size_of_val(event)).sum(),
         _ => 0,
     }
 }
@@ -148,7 +150,7 @@ fn items(
     backpressure: Arc<Semaphore>,
     mut request: WatchCreateRequest,
     progress: Arc<Notify>,
-) -> impl Stream<Item = FeedItem> + Send {
+) -> impl Stream<Item = SourceItem> + Send {
     stream! {
         relay.metrics.source_watches.inc();
         let is_copied = relay.source().is_copied(&range_of(&request));
@@ -177,7 +179,7 @@ fn items(
                     () = sleep(REPEAT_INTERVAL), if is_copied => None,
                 };
                 let Some(item) = received else {
-                    let is_stalled = heard_at.elapsed() >= STALL_TIME && relay.status().borrow().is_connected;
+                    let is_stalled = heard_at.elapsed() >= STALL_TIMEOUT && relay.status().borrow().is_connected;
                     if is_copied && is_stalled && !has_own_stream {
                         has_own_stream = true;
                         break;
@@ -189,12 +191,12 @@ fn items(
                     Some(Ok(WatchItem::Events(batch))) => {
                         let revision = batch.revision();
                         let Some(events) = batch.into_iter().map(event_to_wire).collect() else {
-                            yield FeedItem::Failed(format!("stentor: {}", CopyError::UnknownEvent));
+                            yield SourceItem::Failed(format!("stentor: {}", CopyError::UnknownEvent));
                             return;
                         };
-                        (FeedItem::Events(events), revision)
+                        (SourceItem::Events(events), revision)
                     }
-                    Some(Ok(WatchItem::Progress(revision))) => (FeedItem::Progress(revision), revision),
+                    Some(Ok(WatchItem::Progress(revision))) => (SourceItem::Progress(revision), revision),
                     Some(Ok(WatchItem::Interrupted(Interruption::SlowConsumer))) => {
                         permit = backpressure.try_acquire().ok();
                         if permit.is_some() {
@@ -239,10 +241,10 @@ fn builder(relay: &Relay, request: &WatchCreateRequest) -> WatchBuilder {
     watch
 }
 
-fn ended(error: &Error) -> FeedItem {
+fn ended(error: &Error) -> SourceItem {
     match error.compact_revision() {
-        Some(compacted) => FeedItem::Compacted(compacted),
-        None if matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::Closed) => FeedItem::Lost,
-        None => FeedItem::Failed(format!("stentor: the source refuses this watch to the relay: {error:#}")),
+        Some(compacted) => SourceItem::Compacted(compacted),
+        None if matches!(error.kind(), ErrorKind::HistoryReset | ErrorKind::Closed) => SourceItem::Lost,
+        None => SourceItem::Failed(format!("stentor: the source refuses this watch to the relay: {error:#}")),
     }
 }

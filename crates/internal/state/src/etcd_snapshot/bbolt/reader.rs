@@ -10,7 +10,7 @@ use super::format::{
     BRANCH, BUCKET_HEADER, ELEMENT, HEAD, IS_BUCKET, LEAF, Meta, PAGE_HEADER, VERSION, u16_at, u32_at, u64_at,
 };
 
-/// Possible page sizes: that of the machine that wrote the file.
+/// Base-2 logarithms of the possible page sizes. A file has that of the machine that wrote it.
 const PAGE_SIZES: Range<u32> = 9..17;
 /// Maximum size in bytes of a page with its overflow. etcd's values are a few MiB at most.
 const MAX_PAGE: u64 = 1 << 30;

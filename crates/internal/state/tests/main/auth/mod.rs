@@ -2,8 +2,9 @@
 
 mod random;
 
-use stentor_mvcc::engine::memory::{Disk, MemoryEngine};
-use stentor_mvcc::{Error, LogPosition, work};
+use stentor_mvcc::engine::memory::Disk;
+use stentor_mvcc::internal::work;
+use stentor_mvcc::{Error, LogPosition};
 use stentor_proto::EtcdError;
 use stentor_proto::authpb::{Permission, UserAddOptions, permission::Type};
 use stentor_proto::etcdserverpb::{
@@ -14,8 +15,9 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::storagepb::{AuthChange, LogEntry, Login, auth_change::Change, log_entry::Op};
 use stentor_state::auth::{Request, UserIdentity};
-use stentor_state::snapshot::{RestoreOptions, restore};
 use stentor_state::{Caller, Store};
+
+use crate::{open, read_all, restored};
 
 pub(crate) fn add_user(name: &str) -> Change {
     let (name, hashed_password) = (name.to_owned(), "a hash".to_owned());
@@ -58,7 +60,7 @@ pub(crate) fn change(store: &Store, change: Change) -> Result<(), EtcdError> {
 
 /// Creates a store with the users `root` and `alice`. `alice` has the role `app`.
 pub(crate) fn store_on(disk: &Disk) -> Store {
-    let store = Store::open(MemoryEngine::open(disk).unwrap(), Default::default()).unwrap();
+    let store = open(disk);
     let changes = [
         add_user("root"),
         grant_role("root", "root"),
@@ -71,18 +73,14 @@ pub(crate) fn store_on(disk: &Disk) -> Store {
     store
 }
 
-fn user(name: &str) -> Caller {
-    Caller::named(name)
-}
-
 fn may_read(store: &Store, key: &str) -> Result<(), EtcdError> {
     let range = RangeRequest { key: key.to_owned().into(), ..Default::default() };
-    store.view().authorize(&user("alice"), &Request::Range(&range))
+    store.view().authorize(&Caller::named("alice"), &Request::Range(&range))
 }
 
 #[test]
 fn changes_follow_the_rules_of_etcd() {
-    let store = Store::open(MemoryEngine::open(&Disk::new()).unwrap(), Default::default()).unwrap();
+    let store = open(&Disk::new());
     let named = |name: &str| name.to_owned();
     let delete_user = |name| Change::UserDelete(AuthUserDeleteRequest { name: named(name) });
     let delete_role = |role| Change::RoleDelete(AuthRoleDeleteRequest { role: named(role) });
@@ -155,7 +153,7 @@ fn deleting_a_role_takes_it_from_its_users() {
 
 /// The entries are in one group, so the permission is there when they are proposed and when the group begins.
 #[test]
-fn writes_are_judged_by_the_permissions_at_their_place_in_the_log() {
+fn writes_are_checked_against_the_permissions_at_their_position_in_the_log() {
     let store = store_on(&Disk::new());
     change(&store, grant("app", permission(Type::Write, "k", ""))).unwrap();
     let put = |user: &str, by_member| LogEntry {
@@ -181,17 +179,11 @@ fn users_and_roles_survive_restarts_and_snapshots() {
     let by_certificate = AuthUserAddRequest { name: "bob".to_owned(), options: no_password, ..Default::default() };
     change(&store, Change::UserAdd(by_certificate)).unwrap();
     change(&store, grant("app", permission(Type::Readwrite, "a", "c"))).unwrap();
-    let mut snapshot = store.snapshot("test").unwrap();
-    let mut bytes = Vec::new();
-    while let Some(chunk) = snapshot.next_chunk(1 << 10).unwrap() {
-        bytes.extend_from_slice(&chunk);
-    }
+    let snapshot = read_all(store.snapshot("test").unwrap());
     let revision = store.view().auth().revision();
-    drop((store, snapshot));
-    let restored = MemoryEngine::open(&Disk::new()).unwrap();
-    restore(&mut &bytes[..], &restored, &RestoreOptions::default()).unwrap();
-    for engine in [MemoryEngine::open(&disk).unwrap(), restored] {
-        let store = Store::open(engine, Default::default()).unwrap();
+    drop(store);
+
+    for store in [open(&disk), restored(&snapshot)] {
         let view = store.view();
         assert!(view.auth().is_enabled());
         assert_eq!(view.auth().revision(), revision);
@@ -248,7 +240,7 @@ fn the_keys_of_a_lease_are_checked_once_for_each_permission() {
     }
     let put = |n| RequestOp { request: Some(request_op::Request::RequestPut(attached(format!("a{n}")))) };
     let txn = TxnRequest { success: (0..100).map(put).collect(), ..Default::default() };
-    let check = || store.view().authorize(&user("alice"), &Request::Txn(&txn));
+    let check = || store.view().authorize(&Caller::named("alice"), &Request::Txn(&txn));
     let (allowed, done) = work::measure(check);
     assert!(allowed.is_ok() && done < 200 * work::KEY, "{allowed:?} after {done} units");
     store.execute(Op::Put(attached("b".to_owned()))).unwrap();

@@ -1,4 +1,4 @@
-//! For random permissions and requests, no answer shows a key without permission to read it, and no request changes a
+//! For random permissions and requests, no response shows a key without permission to read it, and no request changes a
 //! key without permission to write it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +19,9 @@ use stentor_proto::mvccpb::KeyValue;
 use stentor_proto::storagepb::{LogEntry, log_entry::Op};
 use stentor_proto::{EtcdError, KeyInterval};
 use stentor_state::auth::Request;
-use stentor_state::{Answer, Store};
+use stentor_state::{ApplyResponse, Caller, Store};
 
-use super::{add_role, change, grant, grant_role, permission, store_on, user};
+use super::{add_role, change, grant, grant_role, permission, store_on};
 
 const KEYS: [&str; 7] = ["a", "a\0", "b", "c", "d", "d\0", "e"];
 const ENDS: [&str; 9] = ["", "", "\0", "a\0", "b", "c", "d\0", "e", "f"];
@@ -111,7 +111,7 @@ fn shown(response: Option<Response>, keys: &mut BTreeSet<Bytes>) {
     keys.extend(pairs.into_iter().map(|pair| pair.key));
 }
 
-/// Collects the existing keys in the compares of a transaction, which decide what its answer is.
+/// Collects the existing keys in the compares of a transaction, which decide what its response is.
 fn compared(txn: &TxnRequest, store: &BTreeMap<Bytes, KeyValue>, keys: &mut BTreeSet<Bytes>) {
     for compare in &txn.compare {
         let range = KeyInterval::from_wire(compare.key.clone(), compare.range_end.clone());
@@ -177,7 +177,7 @@ fn requests_reach_only_permitted_keys() {
             let after = content(&store);
             let changed = KEYS.iter().filter(|key| before.get(key.as_bytes()) != after.get(key.as_bytes()));
             let mut seen = BTreeSet::new();
-            let answer = match outcome {
+            let response = match outcome {
                 Err(EtcdError::PermissionDenied) => {
                     assert_eq!(before, after, "{}", context());
                     // A lone put has few reasons to be refused, so each refusal can be verified.
@@ -192,18 +192,18 @@ fn requests_reach_only_permitted_keys() {
                 }
                 // Refused for another reason, such as a missing lease.
                 Err(_) => continue,
-                Ok(answer) => answer,
+                Ok(response) => response,
             };
             *permitted.entry(name).or_insert(0) += 1;
             for key in changed {
                 assert!(granted.write(key.as_bytes()), "{key:?} was changed: {}", context());
             }
-            match answer {
-                Answer::Put(put) => shown(Some(Response::ResponsePut(put.into_known())), &mut seen),
-                Answer::DeleteRange(delete) => {
+            match response {
+                ApplyResponse::Put(put) => shown(Some(Response::ResponsePut(put.into_known())), &mut seen),
+                ApplyResponse::DeleteRange(delete) => {
                     shown(Some(Response::ResponseDeleteRange(delete.into_known())), &mut seen);
                 }
-                Answer::Txn(txn) => shown(Some(Response::ResponseTxn(txn.into_known())), &mut seen),
+                ApplyResponse::Txn(txn) => shown(Some(Response::ResponseTxn(txn.into_known())), &mut seen),
                 _ => {}
             }
             if let Op::Txn(txn) = &op {
@@ -233,7 +233,7 @@ fn reads_show_only_permitted_keys() {
             let (key, range_end) = range(random);
             let request = RangeRequest { key, range_end, ..Default::default() };
             let keys: Vec<_> = view.range(&request).unwrap().kvs.into_iter().map(|pair| pair.key).collect();
-            match view.authorize(&user("alice"), &Request::Range(&request)) {
+            match view.authorize(&Caller::named("alice"), &Request::Range(&request)) {
                 Ok(()) => {
                     assert!(keys.iter().all(|key| granted.read(key)), "case {case}: {request:?}, {:?}", granted.0);
                     permitted += 1;

@@ -62,7 +62,7 @@ fn damaged_generated_certificates_are_replaced() {
     let error = read(folder.path(), &hosts(), 1, now).err().unwrap();
     assert!(matches!(error, TlsError::Read { .. }), "{error}");
     let error = read(&files.certificate, &hosts(), 1, now).err().unwrap();
-    assert!(matches!(error, TlsError::Read { .. } | TlsError::Keep { .. }), "{error}");
+    assert!(matches!(error, TlsError::Read { .. } | TlsError::Save { .. }), "{error}");
 }
 
 #[test]

@@ -59,19 +59,22 @@ fn reads_watch_responses() {
 #[test]
 fn reads_ranges_and_transactions() {
     let range = RangeResponse { header: header(7), kvs: vec![pair(6); 3], more: true, count: 300 };
-    let expected = Answer { revision: 7, pairs: 3, count: 300, ..Answer::default() };
-    assert_eq!(Answer::read(&range.encode_to_vec()).unwrap(), expected);
+    let expected = UnaryResponse { revision: 7, pairs: 3, count: 300, ..UnaryResponse::default() };
+    assert_eq!(UnaryResponse::read(&range.encode_to_vec()).unwrap(), expected);
     for succeeded in [false, true] {
         let responses = vec![ResponseOp { response: Some(ResponseRange(range.clone())) }];
         let txn = TxnResponse { header: header(1 << 40), succeeded, responses }.encode_to_vec();
-        assert_eq!(Answer::read(&txn).unwrap(), Answer { revision: 1 << 40, succeeded, found: 6, ..Answer::default() });
+        assert_eq!(
+            UnaryResponse::read(&txn).unwrap(),
+            UnaryResponse { revision: 1 << 40, succeeded, found: 6, ..UnaryResponse::default() }
+        );
     }
 }
 
 #[test]
 fn invalid_data_returns_an_error_without_panicking() {
     assert!(Frames::default().push(&[1, 0, 0, 0, 0], |_| Ok(())).is_err());
-    assert!(Answer::read(&[0xff; 12]).is_err() && Answer::read(&[0x0b]).is_err());
+    assert!(UnaryResponse::read(&[0xff; 12]).is_err() && UnaryResponse::read(&[0x0b]).is_err());
     let message = with_events().encode_to_vec();
     let detected = (0..message.len()).filter(|end| events(&message[..*end]).is_err()).count();
     assert_eq!(detected, message.len() - 4, "every cut within one of the four fields");

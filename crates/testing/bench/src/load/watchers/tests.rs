@@ -45,10 +45,10 @@ fn repeated_or_late_events_are_detected() {
 }
 
 #[test]
-fn a_notification_answers_a_progress_request_once() {
-    let answered = seen(&[progress(-1, 8), progress(-1, 9)]).unwrap().progress;
-    assert_eq!((answered.count(), answered.micros(100.0)), (1, 0.09));
-    assert_eq!(seen(&[progress(0, 8)]).unwrap().progress.count(), 0, "a periodic notification answers no request");
+fn a_notification_completes_a_progress_request_once() {
+    let latency = seen(&[progress(-1, 8), progress(-1, 9)]).unwrap().progress;
+    assert_eq!((latency.count(), latency.micros(100.0)), (1, 0.09));
+    assert_eq!(seen(&[progress(0, 8)]).unwrap().progress.count(), 0, "a periodic notification completes no request");
 }
 
 #[test]

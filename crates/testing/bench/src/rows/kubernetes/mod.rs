@@ -144,10 +144,10 @@ impl Cluster {
             types[of].write(index, turn.start)
         });
         let (order, types, newest) = shared;
-        let work = work.checked(move |turn, answer| {
+        let work = work.checked(move |turn, response| {
             let (of, index) = order[turn.number as usize];
-            newest.fetch_max(answer.revision, Ordering::Relaxed);
-            types[of].written(index, answer)
+            newest.fetch_max(response.revision, Ordering::Relaxed);
+            types[of].written(index, response)
         });
         (work, count)
     }
@@ -292,7 +292,7 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
         Ok(done)
     };
     let (done, used) = target.measure(requests).await?;
-    let unanswered = streams.unanswered().await;
+    let lost = streams.lost_progress_requests().await;
 
     let mut figures = Figures::default();
     let mut sum = Done::default();
@@ -311,9 +311,9 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     figures.push("sent late p99", Unit::Micros, sum.late.micros(99.0));
     figures.push("nodes", Unit::Count, cluster.nodes);
     figures.push("events by leases that ended", Unit::Count, cluster.old_events as f64);
-    figures.exactly("progress not answered", unanswered, 0);
+    figures.exactly("progress requests lost", lost, 0);
     figures.exactly("events without previous value", seen.events.received - seen.with_prev, cluster.new_events);
-    figures.answers(&sum);
+    figures.responses(&sum);
     figures.delivery(seen.events);
     Ok(figures)
 }

@@ -9,7 +9,7 @@ use stentor_proto::etcdserverpb::request_op::Request;
 use stentor_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use crate::load::keys::{Keys, pseudo_random};
-use crate::load::scan::Answer;
+use crate::load::scan::UnaryResponse;
 use crate::load::work::{Check, TEXT, value};
 
 /// Bytes for values that don't compress.
@@ -74,9 +74,9 @@ impl Objects {
     }
 
     /// Learns an object's revision from the response to [`Objects::write`].
-    pub(crate) fn written(&self, index: u64, answer: &Answer) -> Check {
+    pub(crate) fn written(&self, index: u64, response: &UnaryResponse) -> Check {
         let (revision, check) =
-            if answer.succeeded { (answer.revision, Check::Right) } else { (answer.found, Check::Conflict) };
+            if response.succeeded { (response.revision, Check::Right) } else { (response.found, Check::Conflict) };
         self.revision(index).store(revision, Ordering::Relaxed);
         check
     }
@@ -91,9 +91,15 @@ mod tests {
         let pods = Objects::new("/registry/pods/", 3, 100..=200);
         let compared = || pods.write(1, 0).compare[0].target_union.clone();
         assert_eq!(compared(), Some(TargetUnion::ModRevision(0)));
-        assert_eq!(pods.written(1, &Answer { revision: 8, succeeded: true, ..Answer::default() }), Check::Right);
+        assert_eq!(
+            pods.written(1, &UnaryResponse { revision: 8, succeeded: true, ..UnaryResponse::default() }),
+            Check::Right
+        );
         assert_eq!(compared(), Some(TargetUnion::ModRevision(8)));
-        assert_eq!(pods.written(1, &Answer { revision: 12, found: 9, ..Answer::default() }), Check::Conflict);
+        assert_eq!(
+            pods.written(1, &UnaryResponse { revision: 12, found: 9, ..UnaryResponse::default() }),
+            Check::Conflict
+        );
         assert_eq!(compared(), Some(TargetUnion::ModRevision(9)), "the revision of the object, not of the store");
     }
 }

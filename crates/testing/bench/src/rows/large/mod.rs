@@ -7,7 +7,7 @@ mod report;
 mod store;
 mod sustained;
 
-use std::net::SocketAddr;
+use std::cell::RefCell;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,11 +16,12 @@ use clap::{ValueEnum, value_parser};
 
 use self::report::Report;
 use self::store::Store;
-use super::Size;
 use crate::account::{STOLEN, Steal};
+use crate::driver::{Benchmark, Driver, Peer, Subject};
 use crate::figures::{Figures, Unit};
-use crate::origin::Origin;
 use crate::report::{with_generated_part, write};
+use crate::size::Size;
+use crate::target::{Setup, Target};
 
 /// Keys have eight digits, and the end of the last range needs a number too.
 const MAX_KEYS: u64 = 99_000_000;
@@ -53,26 +54,14 @@ pub(crate) struct Options {
     /// Duration of the step `swaps`. Every 15 s it compacts and reports, or four times if it is shorter than a minute
     #[arg(long, default_value_t = 600, value_parser = value_parser!(u32).range(1..))]
     swap_seconds: u32,
-    /// Stentor's binary
-    #[arg(long, value_name = "PATH", required_unless_present = "endpoint")]
-    server: Option<PathBuf>,
+    #[command(flatten)]
+    subject: Subject,
     /// Binary of stentorctl [default: beside the server]
     #[arg(long, value_name = "PATH")]
     ctl: Option<PathBuf>,
-    /// Run the step `swaps` on this running etcd v3 server. It writes all keys first, and compacts the history
-    #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["server", "docs"], requires = "pid")]
-    endpoint: Option<SocketAddr>,
-    /// Process of the running server, to measure its CPU time and memory
-    #[arg(long, conflicts_with = "server")]
-    pid: Option<u32>,
-    /// Commit of Stentor's binary, shown in the report
-    #[arg(long)]
-    commit: Option<String>,
     /// Write the results to this page, docs/guides/sizing.md
     #[arg(long, value_name = "FILE", conflicts_with = "steps")]
     docs: Option<PathBuf>,
-    #[arg(skip = Size::Full)]
-    size: Size,
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
@@ -125,7 +114,8 @@ impl Options {
     fn check(&self) -> Result<()> {
         ensure!(self.keys.is_sorted_by(|a, b| a < b), "--keys must ascend, since one store grows through all sizes");
         ensure!(!self.on_follower || self.steps == [Step::Swaps], "only the step `swaps` works with --on-follower");
-        if self.endpoint.is_some() {
+        if self.subject.endpoint.is_some() {
+            ensure!(self.subject.pid.is_some(), "--endpoint needs --pid, to measure the server's memory");
             ensure!(self.steps == [Step::Swaps], "only the step `swaps` works on a running server");
             return Ok(());
         }
@@ -143,27 +133,50 @@ impl Options {
 }
 
 /// Measures and prints the results. After an error, it prints what it has measured so far.
-pub(crate) async fn run(options: &Options) -> Result<()> {
+pub(crate) async fn run(options: &Options, size: Size) -> Result<()> {
     options.check()?;
-    let origin = Origin::here(options.commit.clone(), None)?;
-    println!("{origin}");
-    let mut report = Report::default();
-    let result = measure(options, &mut report).await;
+    let driver = Driver::new(options.subject.clone(), Peer::default(), size)?;
+    let large = Large { options, report: RefCell::default() };
+    let outcome = driver.measure(&large).await;
+    let report = large.report.into_inner();
     report.tables(options).iter().for_each(|table| println!("\n{}", table.aligned()));
-    result?;
-    options
-        .docs
-        .iter()
-        .try_for_each(|page| write(page, &with_generated_part(page, &report.summary(options, &origin)?)?))
+    ensure!(outcome.failures.is_empty(), "{}", outcome.failures.join("; "));
+    let Some(page) = &options.docs else { return Ok(()) };
+    write(page, &with_generated_part(page, &report.summary(options, &driver.run.origin)?)?)
 }
 
-async fn measure(options: &Options, report: &mut Report) -> Result<()> {
-    let mut store = Store::start(options)?;
+struct Large<'a> {
+    options: &'a Options,
+    /// The figures of each size and period, even if the run has failed.
+    report: RefCell<Report>,
+}
+
+impl Benchmark for Large<'_> {
+    fn name(&self) -> &'static str {
+        "large"
+    }
+
+    fn setup(&self) -> Setup {
+        if self.options.on_follower { Setup::LargeCluster } else { Setup::Large }
+    }
+
+    async fn run(&self, target: &mut Target, size: Size) -> Result<Figures> {
+        let mut store = Store::new(std::mem::take(target), self.options, size)?;
+        let mut report = Report::default();
+        let result = measure(&mut store, self.options, &mut report).await;
+        *target = store.target;
+        let swaps = report.swaps.clone();
+        self.report.replace(report);
+        result.map(|()| swaps)
+    }
+}
+
+async fn measure(store: &mut Store, options: &Options, report: &mut Report) -> Result<()> {
     if options.steps != [Step::Swaps] {
         for &keys in &options.keys {
             let mut figures = Costs { figures: Figures::default(), keys };
             let steal = Steal::start()?;
-            let result = Box::pin(operations::measure(&mut store, options, &mut figures)).await;
+            let result = Box::pin(operations::measure(store, options, &mut figures)).await;
             figures.push(STOLEN, Unit::Ratio, steal.share()?);
             report.sizes.push(figures);
             result.with_context(|| format!("with {} keys", report::short(keys)))?;
@@ -172,11 +185,9 @@ async fn measure(options: &Options, report: &mut Report) -> Result<()> {
     if options.includes(Step::Swaps) {
         store.grow(options.largest()).await?;
         let steal = Steal::start()?;
-        Box::pin(sustained::measure(&mut store, options, report)).await?;
+        Box::pin(sustained::measure(store, options, report)).await?;
         report.swaps.push(STOLEN, Unit::Ratio, steal.share()?);
     }
-    let faults = report.swaps.faults();
-    ensure!(faults.is_empty(), "{}", faults.join("; "));
     Ok(())
 }
 

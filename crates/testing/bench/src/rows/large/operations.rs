@@ -16,7 +16,7 @@ use stentor_proto::etcdserverpb::{
 };
 use tokio::time::sleep;
 
-use super::store::{QUOTA, Store, Tool, hash, limited};
+use super::store::{Store, Tool, hash, limited};
 use super::{Costs, Options, Step};
 use crate::account;
 use crate::figures::Unit;
@@ -26,7 +26,7 @@ use crate::load::keys::{Keys, shuffled};
 use crate::load::work::Work;
 use crate::rows::memory::with_peak;
 use crate::rows::{settled, writers};
-use crate::target::Target;
+use crate::target::{LARGE_QUOTA, Target};
 
 /// Rate of the puts whose latency is measured beside an operation.
 const PUTS_PER_SECOND: f64 = 1_000.0;
@@ -152,7 +152,7 @@ async fn add_member(store: &Store, baseline: &Baseline, hash: (i64, u32), costs:
     let added: MemberAddResponse = store.target.change_members("Cluster/MemberAdd", add).await?;
     let id = added.member.context("no member was added")?.id;
     let cluster = format!("{},{}", leader.peer.as_ref().context("no peer URL")?.cluster, peer.cluster);
-    let mut server = Server::new(&leader.binary, &[QUOTA, "--initial-cluster-state=existing"])?;
+    let mut server = Server::new(&leader.binary, &[LARGE_QUOTA, "--initial-cluster-state=existing"])?;
     server.peer = Some(Peer { cluster, ..peer });
     forget(store)?;
     let writers = puts(store).await?;
@@ -206,7 +206,7 @@ async fn back_up(store: &mut Store, baseline: &Baseline, hash: (i64, u32), costs
     costs.push("backup: more memory", Unit::Bytes, (peak - before).max(0.0));
     baseline.puts(costs, "backup", &puts);
 
-    let server = Server::new(&store.target.server()?.binary, &[QUOTA])?;
+    let server = Server::new(&store.target.server()?.binary, &[LARGE_QUOTA])?;
     let data_dir = format!("--data-dir={}", server.data_dir().display());
     // This deletes the original.
     store.target = Target::of_servers(vec![server])?;
@@ -313,7 +313,7 @@ async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Re
         sleep(store.size.phase()).await;
         Ok(result)
     };
-    let (puts, ((is_answered, took), peak)) = writers.during_stall(with_peak(&store.target, delete)).await?;
+    let (puts, ((is_acknowledged, took), peak)) = writers.during_stall(with_peak(&store.target, delete)).await?;
     let mut slowest = puts.latency.micros(100.0) / 1e6;
     if puts.refused > 0 {
         // Their clients had to wait until the end, which the latencies don't show.
@@ -321,7 +321,7 @@ async fn delete(store: &mut Store, baseline: &Baseline, costs: &mut Costs) -> Re
     }
     costs.time("deleting half", took);
     costs.growing("deleting half: slowest put", Unit::Seconds, slowest);
-    costs.push("deleting half: failed requests", Unit::Count, (puts.refused + u64::from(!is_answered)) as f64);
+    costs.push("deleting half: failed requests", Unit::Count, (puts.refused + u64::from(!is_acknowledged)) as f64);
     costs.growing("deleting half: more memory", Unit::Bytes, (peak - before).max(0.0));
 
     store.rest().await?;

@@ -20,14 +20,12 @@ use super::{Options, Step};
 use crate::load::clients::{Clients, Until};
 use crate::load::connection::{Call, Protocol, framed};
 use crate::load::keys::{pseudo_random, shuffled};
-use crate::load::scan::Answer;
+use crate::load::scan::UnaryResponse;
 use crate::load::work::{Check, Turn, Work};
-use crate::rows::Size;
 use crate::rows::kubernetes::objects::Objects;
+use crate::size::Size;
 use crate::target::Target;
 
-/// A quota that no size reaches.
-pub(super) const QUOTA: &str = "--quota-backend-bytes=1099511627776";
 /// Bytes of values in each transaction that loads keys. Larger ones would make the log a large part of the directory.
 const LOAD_BYTES: u32 = 16 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -46,22 +44,15 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn start(options: &Options) -> Result<Store> {
-        let binary = options.server.clone().unwrap_or_default();
+    pub(super) fn new(target: Target, options: &Options, size: Size) -> Result<Store> {
+        let binary = options.subject.server.clone().unwrap_or_default();
         let ctl = options.ctl.clone().unwrap_or_else(|| binary.with_file_name("stentorctl"));
-        let target = match options.endpoint {
-            Some(address) => Target::running(address, options.pid),
-            None if options.on_follower => Target::of_servers(Server::start_cluster(&binary, 3, &[QUOTA])?)?,
-            None => {
-                ensure!(options.steps == [Step::Swaps] || ctl.is_file(), "there is no {}: pass --ctl", ctl.display());
-                Target::of_servers(vec![Server::start(&binary, &[QUOTA])?])?
-            }
-        };
+        ensure!(options.steps == [Step::Swaps] || ctl.is_file(), "there is no {}: pass --ctl", ctl.display());
         let bytes = options.value_bytes as usize;
         // The extra key is never written. It serves as the end of the last range.
         let objects = Objects::new("/registry/objects/large/", options.largest() + 1, bytes..=bytes).incompressible();
         let puts_per_load = (LOAD_BYTES / options.value_bytes).clamp(1, 100) as usize;
-        Ok(Store { target, objects: Arc::new(objects), first: 0, end: 0, size: options.size, ctl, puts_per_load })
+        Ok(Store { target, objects: Arc::new(objects), first: 0, end: 0, size, ctl, puts_per_load })
     }
 
     /// Writes the missing objects in random order until there are `keys`, and waits for the server's background work.
@@ -95,8 +86,8 @@ impl Store {
             }
         };
         let (indexes, objects) = written;
-        let work = Work::new("KV/Txn", request).checked(move |turn, answer| {
-            indexes[of_turn(turn, indexes.len())].iter().all(|index| objects.written(*index, answer) == Check::Right)
+        let work = Work::new("KV/Txn", request).checked(move |turn, response| {
+            indexes[of_turn(turn, indexes.len())].iter().all(|index| objects.written(*index, response) == Check::Right)
         });
         let clients = Clients::connect_with(self.target.endpoints(), 64, 4, Protocol::Grpc).await?;
         clients.run(&work, Until::Count(turns as u64)).await.map(drop)
@@ -108,11 +99,11 @@ impl Store {
         let written = Arc::clone(&self.objects);
         let end = self.end;
         Work::new("KV/Txn", move |turn| objects.write(pseudo_random(turn.number) % end, turn.start)).checked(
-            move |turn, answer| {
-                if answer.succeeded {
-                    succeeded(turn, answer.revision);
+            move |turn, response| {
+                if response.succeeded {
+                    succeeded(turn, response.revision);
                 }
-                written.written(pseudo_random(turn.number) % end, answer)
+                written.written(pseudo_random(turn.number) % end, response)
             },
         )
     }
@@ -123,30 +114,30 @@ impl Store {
     }
 
     /// Counts the objects at `member`.
-    async fn count(&self, member: &Target, serializable: bool) -> Result<Answer> {
+    async fn count(&self, member: &Target, serializable: bool) -> Result<UnaryResponse> {
         let count = RangeRequest { count_only: true, serializable, ..self.objects.keys.all() };
         Call::connect(member.endpoint(), "KV/Range").await?.scan(framed(&count)).await
     }
 
     /// Checks the number of objects, and returns the current revision.
     pub(super) async fn check_keys(&self) -> Result<i64> {
-        let answer = self.count(&self.target, false).await?;
+        let response = self.count(&self.target, false).await?;
         let wanted = self.end - self.first;
-        ensure!(answer.count == wanted, "the store has {} keys, not {wanted}", answer.count);
-        Ok(answer.revision)
+        ensure!(response.count == wanted, "the store has {} keys, not {wanted}", response.count);
+        Ok(response.revision)
     }
 
-    /// Waits until `member` answers a read with all objects and at least this revision.
+    /// Waits until `member` serves a read with all objects and at least this revision.
     pub(super) async fn serving(&self, member: &Target, revision: i64, serializable: bool) -> Result<()> {
         let serves = async {
             loop {
                 member.resident().context("the server has ended")?;
-                if let Ok(answer) = self.count(member, serializable).await {
-                    if answer.revision >= revision && answer.count == self.end - self.first {
+                if let Ok(response) = self.count(member, serializable).await {
+                    if response.revision >= revision && response.count == self.end - self.first {
                         return Ok(());
                     }
                     // Only a serializable read may be behind.
-                    ensure!(serializable, "writes up to revision {revision} were acknowledged, but read {answer:?}");
+                    ensure!(serializable, "writes up to revision {revision} were acknowledged, but read {response:?}");
                 }
                 sleep(POLL_INTERVAL).await;
             }

@@ -173,7 +173,7 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
             figures.ratio("server CPUs", used.server().as_secs_f64(), used.elapsed.as_secs_f64());
             figures.push(MEMORY, Unit::Bytes, peak);
             figures.push("quota used", Unit::Bytes, store.quota_used().await?);
-            if options.server.is_some() {
+            if options.subject.server.is_some() {
                 figures.push("disk", Unit::Bytes, store.target.on_disk()?);
             }
             figures.push(RECLAIMING, Unit::Seconds, lag.as_secs_f64());
@@ -214,9 +214,9 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
     figures.push("slowest swap", Unit::Seconds, done.latency.micros(100.0) / 1e6);
     figures.push("event p99 in the worst period", Unit::Seconds, highest(periods, EVENTS) / 1e6);
     figures.push("largest lag of a watcher", Unit::Seconds, highest(periods, LAG));
-    let unanswered = all.unanswered().await;
+    let lost = all.lost_progress_requests().await;
     figures.push("progress p99", Unit::Seconds, all.seen().progress.micros(99.0) / 1e6);
-    figures.push("progress requests unanswered", Unit::Count, unanswered as f64);
+    figures.push("progress requests lost", Unit::Count, lost as f64);
     if pausing > 0 {
         figures.push("current again after the pause", Unit::Seconds, recovery.get().as_secs_f64());
     }
@@ -226,7 +226,7 @@ pub(super) async fn measure(store: &mut Store, options: &Options, report: &mut R
     figures.push("server CPU per swap", Unit::Micros, used.per(done.calls));
     figures.ratio("generator CPUs", used.own.as_secs_f64(), used.elapsed.as_secs_f64());
     figures.push("sent late p99", Unit::Micros, done.late.micros(99.0));
-    figures.answers(&done);
+    figures.responses(&done);
     let mut delivery = Delivery::default();
     for (streams, watchers) in [(&all, reading), (&paused, pausing), (&parts, 1)] {
         streams.expect((done.calls - done.wrong) * watchers as u64).await?;

@@ -3,7 +3,7 @@ use stentor_harness::programs;
 
 use super::*;
 use crate::load::block_on;
-use crate::target::{Setup, Target};
+use crate::origin::Origin;
 
 fn options(line: &str) -> Result<Options> {
     #[derive(Parser)]
@@ -13,17 +13,19 @@ fn options(line: &str) -> Result<Options> {
     }
     let options = Cli::try_parse_from(format!("large {line}").split(' '))?.options;
     options.check()?;
-    Ok(Options { size: Size::Tiny, ..options })
+    Ok(options)
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn every_step_runs_and_measures_its_goals() {
     let options = options("--server a --keys 1k,2k --swap-rate 300 --swap-seconds 1").unwrap();
-    let (server, ctl) = (Some(programs::stentor().into()), Some(programs::stentorctl().into()));
-    let options = Options { server, ctl, ..options };
-    let mut report = Report::default();
-    block_on(measure(&options, &mut report)).unwrap();
+    let subject = Subject { server: Some(programs::stentor().into()), ..Subject::default() };
+    let driver = Driver::new(subject.clone(), Peer::default(), Size::Tiny).unwrap();
+    let options = Options { subject, ctl: Some(programs::stentorctl().into()), ..options };
+    let large = Large { options: &options, report: RefCell::default() };
+    assert_eq!(block_on(async { Ok(driver.measure(&large).await) }).unwrap().failures, [""; 0]);
+    let report = large.report.into_inner();
     for goal in report::GOALS {
         let value = report.sizes[1].figures.get(goal.0).or(report.swaps.get(goal.0));
         assert!(value.is_some_and(f64::is_finite), "{}: {value:?}", goal.0);
@@ -39,8 +41,8 @@ fn swaps_run_on_a_running_server() {
         let target = Target::start(programs::stentor(), Setup::Single, programs::stentor()).await?;
         let address = target.endpoint().address;
         let pid = target.server()?.pid().unwrap();
-        run(&options(&format!("swaps --endpoint {address} --pid {pid} --keys 1k --swap-rate 100 --swap-seconds 1"))?)
-            .await
+        let line = format!("swaps --endpoint {address} --pid {pid} --keys 1k --swap-rate 100 --swap-seconds 1");
+        run(&options(&line)?, Size::Tiny).await
     };
     block_on(test).unwrap();
 }

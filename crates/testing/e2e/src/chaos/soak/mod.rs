@@ -10,11 +10,9 @@
 //! If a cluster doesn't recover, a new one replaces it for the remaining attacks. A single run therefore reports every
 //! attack that succeeds.
 
-mod attacker;
-mod attacks;
-mod bulk;
-mod relay;
+mod full_disk;
 mod steady;
+mod thread;
 
 use std::fmt;
 use std::time::Duration;
@@ -24,20 +22,21 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng, SeedableRng};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use stentor_checks::history::ClientRequest;
 use stentor_checks::log::Log;
+use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::Server;
+use stentor_proto::peerpb::Sender;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::load::{self, Load};
 use super::testbed::{self, MEMBERS, Setup, Testbed};
 use super::{Options, ending, unless_interrupted};
+use crate::attacks::cluster::{self, OPEN_FILES, Peer};
+use crate::attacks::{ATTACKS, Attack, Port, Scope, Victim, port_of};
 use crate::client::Client;
-use crate::crash::Report;
-use attacker::Attacker;
-use attacks::{ATTACKS, Attack, Target, Targets};
-use relay::Relay;
+use crate::report::Report;
 use steady::SteadyClient;
+use thread::{AttackThread, Targets};
 
 /// Lower limit for the baseline p99. The test uses disks in memory, which respond faster than any real disk.
 const MIN_BASELINE_P99: Duration = Duration::from_millis(10);
@@ -66,9 +65,6 @@ const BRIEF: Periods =
 /// Time for the last operations of a period to complete.
 const RESPONSE_TIME: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Limit of open files per member, low enough for an attacker to exceed it.
-const OPEN_FILES: u64 = 512;
 
 const SETUP: Setup = Setup {
     flags: &[
@@ -99,14 +95,12 @@ pub async fn run(options: &Options, only: Option<&str>, max_slowdown: u32) -> Re
 
 /// Returns the selected attacks that are possible in this environment.
 fn selected_attacks(options: &Options, only: Option<&str>) -> Result<Vec<&'static Attack>> {
-    let names = || ATTACKS.map(|attack| attack.name).join(", ");
-    let mut selected_attacks: Vec<_> =
-        ATTACKS.iter().filter(|attack| only.is_none_or(|only| only == attack.name)).collect();
-    ensure!(!selected_attacks.is_empty(), "unknown attack; available attacks: {}", names());
-    if !options.own_mounts {
-        selected_attacks.retain(|attack| !attack.needs_disk);
-    }
-    Ok(selected_attacks)
+    let all = || ATTACKS.iter().filter(|attack| attack.scope != Scope::Endpoints);
+    let mut selected: Vec<_> = all().filter(|attack| only.is_none_or(|only| only == attack.name)).collect();
+    let names: Vec<_> = all().map(|attack| attack.name).collect();
+    ensure!(!selected.is_empty(), "unknown attack; available attacks: {}", names.join(", "));
+    selected.retain(|attack| options.own_mounts || attack.scope != Scope::Disks);
+    Ok(selected)
 }
 
 /// Raises the file limit of this process, which holds the client side of all connections.
@@ -147,7 +141,7 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
             violations.extend(outcome.violations.iter().map(|violation| format!("{}: {violation}", attack.name)));
             has_recovered = outcome.recovery.is_some();
         }
-        let relay_log = attacked.relay.server.log();
+        let relay_log = attacked.relay.log();
         if !has_recovered {
             attacked.abandon();
         } else {
@@ -169,7 +163,9 @@ async fn run_attacks(options: &Options, attacks: &[&'static Attack], max_slowdow
 /// A cluster under attack, with its well-behaved client.
 struct AttackedCluster<'a> {
     testbed: &'a mut Testbed,
-    relay: Relay,
+    relay: Server,
+    /// The client URL of the relay with TLS.
+    relay_tls: Option<String>,
     load: Load,
     /// A client of the members, and a client of the relay.
     steady: [SteadyClient; 2],
@@ -181,8 +177,8 @@ struct AttackedCluster<'a> {
 /// Result of an attack.
 struct Outcome {
     attack: &'static str,
-    /// Number of completed attack operations.
-    done: u64,
+    /// Bytes that the attacker has sent and received.
+    bytes: usize,
     /// At the members, and through the relay.
     p99: [Option<Duration>; 2],
     /// Highest memory usage of any server, in bytes.
@@ -201,37 +197,39 @@ impl AttackedCluster<'_> {
     ) -> Result<AttackedCluster<'a>> {
         testbed.start().await?;
         let clients: Vec<Client> = testbed.members.iter().map(|member| member.client.clone()).collect();
-        let base = bulk::fill(&clients).await.context("cannot fill the store")?;
+        let base = cluster::fill(&clients[0]).await.context("cannot fill the store")?;
         // Wait until every member has applied these writes, so that no watch starts before them.
         testbed.wait_until_healthy().await?;
         let endpoints: Vec<_> = testbed.members.iter().map(|member| member.endpoint.clone()).collect();
-        let relay = Relay::start(&options.server, &endpoints)?;
+        let mut relay = Server::new(&options.server, &[])?;
+        relay.source = Some(endpoints.join(","));
+        let relay_tls = SETUP.apply(&mut relay);
+        relay.restart()?;
         let load = load::start(&clients, Log::after(base), seed);
-        let steady = [
-            SteadyClient::start(&load.shared, &endpoints)?,
-            SteadyClient::start(&load.shared, &[relay.server.endpoint()])?,
-        ];
+        let steady =
+            [SteadyClient::start(&load.shared, &endpoints)?, SteadyClient::start(&load.shared, &[relay.endpoint()])?];
         let begun = Instant::now();
         sleep(periods.baseline + RESPONSE_TIME).await;
         let p99 = steady.each_ref().map(|steady| steady.latencies(begun, periods.baseline).p99(Duration::ZERO));
         let [Some(direct), Some(relayed)] = p99 else { bail!("a client gets no responses: {p99:?}") };
         println!("baseline p99 {direct:.1?}, through the relay {relayed:.1?}");
-        Ok(AttackedCluster { testbed, relay, load, steady, periods, baseline: [direct, relayed] })
+        Ok(AttackedCluster { testbed, relay, relay_tls, load, steady, periods, baseline: [direct, relayed] })
     }
 
     /// Runs an attack, and checks all guarantees.
     async fn run_attack(&mut self, attack: &'static Attack, max_slowdown: u32) -> Result<Outcome> {
         let limits = self.current_baseline().await.map(|baseline| baseline * max_slowdown);
-        let targets = self.targets().await?;
-        let done = targets.done.clone();
+        let targets = self.targets(attack.scope).await?;
+        let (lasts, pause, max_recovery) = match attack.scope {
+            Scope::Disks => (full_disk::DURATION, full_disk::PAUSE, full_disk::MAX_RECOVERY),
+            _ => (self.periods.attack, Duration::ZERO, MAX_RECOVERY),
+        };
         let begun = Instant::now();
         let logs_before = self.log_sizes()?;
-        let mut attacker = Attacker::start(attack, targets)?;
+        let attacker = AttackThread::start(attack, targets)?;
         let mut memory = 0;
         let mut violations = Vec::new();
-        // A full disk needs its time in any run.
-        let lasts = if attack.needs_disk { LONG.attack } else { self.periods.attack };
-        while begun.elapsed() < lasts && !attacker.has_ended() {
+        while begun.elapsed() < lasts {
             sleep(POLL_INTERVAL).await;
             let Ok(most) = self.memory() else { break };
             memory = memory.max(most);
@@ -241,10 +239,8 @@ impl AttackedCluster<'_> {
             }
         }
         let lasted = begun.elapsed();
-        if let Err(error) = attacker.end().await {
-            violations.push(format!("{error:#}"));
-        }
-        let recovery = self.recover(attack.recovery).await;
+        let bytes = attacker.end().await.map_err(|error| violations.push(format!("{error:#}"))).unwrap_or(0);
+        let recovery = self.recover(max_recovery).await;
         let logs = self.log_sizes()?;
         if let Err(error) = self.load.check().await {
             violations.push(format!("{error:#}"));
@@ -252,7 +248,7 @@ impl AttackedCluster<'_> {
         if recovery.is_ok() {
             sleep(RESPONSE_TIME).await;
         }
-        let p99 = self.steady.each_ref().map(|steady| steady.latencies(begun, lasted).p99(attack.pause));
+        let p99 = self.steady.each_ref().map(|steady| steady.latencies(begun, lasted).p99(pause));
         for ((place, p99), limit) in ["at the members", "through the relay"].into_iter().zip(p99).zip(limits) {
             if p99.is_none_or(|p99| p99 > limit) {
                 violations
@@ -271,12 +267,8 @@ impl AttackedCluster<'_> {
         if rate > MAX_LOG_RATE {
             violations.push(format!("a server logs {rate} bytes per second, but at most {MAX_LOG_RATE} are allowed"));
         }
-        let done = done.load(std::sync::atomic::Ordering::Relaxed);
-        if done == 0 {
-            violations.push("the attack has completed no operation".to_owned());
-        }
         let recovery = recovery.map_err(|error| violations.push(format!("{error:#}"))).ok();
-        Ok(Outcome { attack: attack.name, done, p99, memory, recovery, violations })
+        Ok(Outcome { attack: attack.name, bytes, p99, memory, recovery, violations })
     }
 
     /// Returns the p99 latencies with which those of an attack are compared, if it starts now.
@@ -289,14 +281,39 @@ impl AttackedCluster<'_> {
         })
     }
 
-    async fn targets(&mut self) -> Result<Targets> {
+    async fn targets(&mut self, scope: Scope) -> Result<Targets> {
         let leader = self.testbed.leader().await?;
-        let members = self.testbed.members.iter().map(Target::new).collect::<Result<_>>()?;
-        Ok(Targets { members, leader, relay: Target::of_relay(&self.relay)?, done: Default::default() })
+        let follower = (leader + 1) % MEMBERS;
+        let members = match scope {
+            Scope::Disks => {
+                let disks = [leader, follower].into_iter().map(|member| self.testbed.members[member].disk().cloned());
+                return Ok(Targets::Disks(disks.collect::<Result<_>>()?));
+            }
+            Scope::Endpoints | Scope::Cluster => 0..MEMBERS,
+            Scope::LeaderAndRelay => leader..leader + 1,
+            Scope::Relay => 0..0,
+        };
+        let mut victims = vec![victim(&self.relay, self.relay_tls.as_deref())?];
+        for number in members {
+            let member = &self.testbed.members[number];
+            let mut victim = victim(&self.testbed.processes[number], member.tls_endpoint.as_deref())?;
+            victim.ports.insert(Port::Peer, port_of(&member.peer_endpoint)?);
+            victim.peer = Some(self.peer(if number == leader { follower } else { leader }, number).await?);
+            victims.push(victim);
+        }
+        Ok(Targets::Servers(victims))
+    }
+
+    /// Returns the identity with which one member sends Raft messages to another.
+    async fn peer(&self, from: usize, to: usize) -> Result<Peer> {
+        let from = self.testbed.processes.status(from).await?.header.context("no header")?;
+        let to = self.testbed.processes.status(to).await?.header.context("no header")?;
+        let sender = Sender { cluster_id: to.cluster_id, member_id: from.member_id, to: to.member_id, lineage: None };
+        Ok(Peer { sender, term: to.raft_term })
     }
 
     fn servers(&self) -> impl Iterator<Item = &Server> {
-        self.testbed.processes.servers.iter().chain([&self.relay.server])
+        self.testbed.processes.servers.iter().chain([&self.relay])
     }
 
     /// Returns the highest memory usage of any server, in bytes.
@@ -330,21 +347,26 @@ impl AttackedCluster<'_> {
         for steady in self.steady {
             steady.stop().await?;
         }
-        ensure!(self.relay.server.logged("internal error") == 0, "the relay has violated an invariant: see its log");
+        ensure!(self.relay.logged("internal error") == 0, "the relay has violated an invariant: see its log");
         ending::check(self.testbed, self.load, Report::default()).await
     }
 }
 
+/// Describes a server's ports for clients.
+fn victim(server: &Server, tls_url: Option<&str>) -> Result<Victim> {
+    let tls = port_of(tls_url.context("no port for TLS")?)?;
+    Ok(Victim { ports: [(Port::Client, server.port), (Port::Tls, tls)].into(), ..Victim::default() })
+}
+
 /// Waits until all servers work normally. Meanwhile `missing` describes the remaining problem.
-async fn recover(testbed: &mut Testbed, relay: &mut Relay, load: &Load, missing: &mut String) -> Result<()> {
+async fn recover(testbed: &mut Testbed, relay: &mut Server, load: &Load, missing: &mut String) -> Result<()> {
     let names = testbed.members.iter().map(|member| member.name.as_str()).chain(["the relay"]);
-    for (name, server) in names.zip(testbed.processes.servers.iter_mut().chain([&mut relay.server])) {
+    for (name, server) in names.zip(testbed.processes.servers.iter_mut().chain([relay])) {
         *missing = format!("{name} accepts no writes");
-        let put = |value| ClientRequest::Put { key: "/c".to_owned(), value, lease: 0 };
         loop {
             let ended = server.exit_status()?;
             ensure!(ended.is_none(), "{name} has ended unexpectedly: {ended:?}");
-            match load.shared.operate(&Client::lazy(&server.endpoint())?, "recovery", put).await {
+            match load.shared.put(&Client::lazy(&server.endpoint())?, "/c").await {
                 Ok(()) => break,
                 Err(error) => *missing = format!("{name} accepts no writes ({})", error.message()),
             }
@@ -373,9 +395,10 @@ impl fmt::Display for DisplayLatency {
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Outcome { attack, done, p99, memory, recovery, violations } = self;
+        let Outcome { attack, bytes, p99, memory, recovery, violations } = self;
         let [direct, relayed] = p99.map(|p99| DisplayLatency(p99).to_string());
-        write!(f, "{attack:<24} {done:>8} times, p99 {direct:>9} (relay {relayed:>9}), {:>5} MiB, ", memory >> 20)?;
+        write!(f, "{attack:<24} moved {:>8} KiB, ", bytes >> 10)?;
+        write!(f, "p99 {direct:>9} (relay {relayed:>9}), {:>5} MiB, ", memory >> 20)?;
         match recovery {
             Some(recovery) => write!(f, "recovered after {recovery:.1?}")?,
             None => f.write_str("NOT RECOVERED")?,
@@ -397,9 +420,10 @@ mod tests {
         let names = |only, own_mounts| -> Result<Vec<_>> {
             Ok(selected_attacks(&options(own_mounts), only)?.iter().map(|attack| attack.name).collect())
         };
-        assert_eq!(names(None, true).unwrap().len(), ATTACKS.len());
+        let all = names(None, true).unwrap().len();
+        assert_eq!(all, ATTACKS.iter().filter(|attack| attack.scope != Scope::Endpoints).count());
         assert_eq!(names(Some("full-disk"), true).unwrap(), ["full-disk"]);
-        assert_eq!(names(None, false).unwrap().len(), ATTACKS.len() - 1, "a disk can't be filled without mounts");
+        assert_eq!(names(None, false).unwrap().len(), all - 1, "a disk can't be filled without mounts");
         let unknown = names(Some("full"), true).unwrap_err().to_string();
         assert!(unknown.contains("full-disk"), "{unknown}");
     }

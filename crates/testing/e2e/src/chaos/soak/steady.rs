@@ -1,17 +1,19 @@
 //! A well-behaved client that measures latency. It reads and writes at a constant rate, and switches to another member
 //! if one doesn't respond.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Result;
-use stentor_checks::history::{ClientRequest, Keys};
+use parking_lot::Mutex;
+use stentor_checks::history::ClientRequest;
+use stentor_checks::keys::Keys;
 use stentor_checks::workload::KEYS;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::super::load::Shared;
+use crate::chaos::load::Shared;
 use crate::client::Client;
 
 /// Number of concurrent tasks. Half of them write, the others read.
@@ -39,8 +41,8 @@ struct Sample {
 /// Latencies of a period, shortest first.
 #[derive(Debug)]
 pub(super) struct Latencies {
-    answered: Vec<Duration>,
-    unanswered: usize,
+    completed: Vec<Duration>,
+    pending: usize,
 }
 
 impl SteadyClient {
@@ -58,10 +60,10 @@ impl SteadyClient {
 
     /// Returns the latencies of the operations that were due in a period.
     pub(super) fn latencies(&self, begin: Instant, duration: Duration) -> Latencies {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.lock();
         let due = begin..begin + duration;
-        let answered = samples.iter().filter(|sample| due.contains(&sample.due)).map(|sample| sample.latency);
-        Latencies::new(answered.collect(), duration)
+        let completed = samples.iter().filter(|sample| due.contains(&sample.due)).map(|sample| sample.latency);
+        Latencies::new(completed.collect(), duration)
     }
 
     /// Stops the client after all running operations have completed or timed out.
@@ -97,30 +99,30 @@ async fn work(
             member += 1;
             sleep(RETRY_DELAY).await;
         }
-        let answered = Instant::now();
-        let mut samples = samples.lock().unwrap_or_else(PoisonError::into_inner);
-        while due < answered {
-            samples.push(Sample { due, latency: answered - due });
+        let completed = Instant::now();
+        let mut samples = samples.lock();
+        while due < completed {
+            samples.push(Sample { due, latency: completed - due });
             due += INTERVAL;
         }
     }
 }
 
 impl Latencies {
-    fn new(mut answered: Vec<Duration>, duration: Duration) -> Latencies {
-        answered.sort_unstable();
+    fn new(mut completed: Vec<Duration>, duration: Duration) -> Latencies {
+        completed.sort_unstable();
         // Allow for one operation per task at the limits of the period.
         let due = operations_in(duration).saturating_sub(TASKS);
-        let unanswered = due.saturating_sub(answered.len());
-        Latencies { answered, unanswered }
+        let pending = due.saturating_sub(completed.len());
+        Latencies { completed, pending }
     }
 
     /// Returns the 99th percentile, excluding operations that were due during a single pause of this length, or `None`
-    /// if too many operations were not answered.
+    /// if too many operations got no response.
     pub(super) fn p99(&self, pause: Duration) -> Option<Duration> {
-        let all = self.answered.len() + self.unanswered;
+        let all = self.completed.len() + self.pending;
         let kept = all.saturating_sub(operations_in(pause));
-        self.answered.get((kept * 99).div_ceil(100).checked_sub(1)?).copied()
+        self.completed.get((kept * 99).div_ceil(100).checked_sub(1)?).copied()
     }
 }
 
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn p99_counts_slow_and_missing_answers() {
+    fn p99_counts_slow_and_missing_responses() {
         let p99 = |fast, slow| latencies(fast, slow).p99(Duration::ZERO).map(|latency| latency.as_millis());
         assert_eq!(operations_in(DURATION), 1600);
         assert_eq!(p99(1600, 0), Some(1));

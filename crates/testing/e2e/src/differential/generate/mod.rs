@@ -16,16 +16,16 @@ use rand::{Rng, SeedableRng};
 use stentor_proto::etcdserverpb::{CompactionRequest, PutRequest};
 
 use super::accounts::Accounts;
-use super::answer::Answer;
 use super::credentials::Credentials;
 use super::request::Request;
+use super::response::Response;
 use super::side::STREAMS;
 use crate::stream::Stream;
 
 /// Maximum number of watchers per stream.
 const MAX_WATCHERS: usize = 12;
 
-/// State of the store as derived from the answers. New requests use values from it.
+/// State of the store as derived from the responses. New requests use values from it.
 pub(crate) struct World {
     /// The store's revision.
     pub(crate) revision: i64,
@@ -109,20 +109,20 @@ impl Generator {
     }
 
     /// Updates the state from the reference server's response and its streams.
-    pub(crate) fn learn(&mut self, by: Credentials, request: &Request, answer: &Answer, streams: &[Stream]) {
+    pub(crate) fn learn(&mut self, by: Credentials, request: &Request, response: &Response, streams: &[Stream]) {
         let world = &mut self.world;
-        if let Some(revision) = answer.revision() {
+        if let Some(revision) = response.revision() {
             world.revision = world.revision.max(revision);
         }
-        match (request, answer) {
-            (Request::Compact(compact), Answer::Compact(_)) => {
+        match (request, response) {
+            (Request::Compact(compact), Response::Compact(_)) => {
                 world.compacted = world.compacted.max(compact.revision);
             }
-            (Request::Put(put), Answer::Put(_)) if put.lease != 0 => world.lease_with_keys = put.lease,
-            (Request::Grant(_), Answer::Grant(grant)) if grant.ttl < 60 => world.short.push(grant.id),
-            (Request::Grant(_), Answer::Grant(grant)) => world.leases.push(grant.id),
-            (Request::Revoke(id), Answer::Revoke(_)) => world.leases.retain(|lease| lease != id),
-            (Request::Auth(auth), answer) => world.accounts.learn(auth, matches!(answer, Answer::Auth(_))),
+            (Request::Put(put), Response::Put(_)) if put.lease != 0 => world.lease_with_keys = put.lease,
+            (Request::Grant(_), Response::Grant(grant)) if grant.ttl < 60 => world.short.push(grant.id),
+            (Request::Grant(_), Response::Grant(grant)) => world.leases.push(grant.id),
+            (Request::Revoke(id), Response::Revoke(_)) => world.leases.retain(|lease| lease != id),
+            (Request::Auth(auth), response) => world.accounts.learn(auth, matches!(response, Response::Auth(_))),
             // Watch ids start again.
             (Request::Reopen(stream), _) => {
                 if let Some(watchers) = world.streams.get_mut(*stream) {

@@ -7,7 +7,7 @@ use stentor_proto::etcdserverpb::request_op::Request as Op;
 use stentor_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 
 use super::Generator;
-use crate::differential::answer::FIRST_CHOSEN_ID;
+use crate::differential::response::FIRST_CHOSEN_ID;
 
 /// Maximum nesting depth below the first level.
 const MAX_DEPTH: u32 = 3;

@@ -5,25 +5,25 @@ use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::RangeRequest;
 
 use super::Run;
-use crate::differential::answer::Answer;
 use crate::differential::credentials::Credentials;
 use crate::differential::differences::keeps_revoked;
 use crate::differential::request::Request;
+use crate::differential::response::Response;
 use crate::differential::side::STREAMS;
 use crate::differential::watcher::Watcher;
 
 impl Run {
     /// Counts whether a user other than an administrator was permitted to do something, and checks the known
-    /// permissions against the answer.
-    pub(super) fn check_permission(&mut self, by: Credentials, request: &Request, answer: &Answer) {
+    /// permissions against the response.
+    pub(super) fn check_permission(&mut self, by: Credentials, request: &Request, response: &Response) {
         let accounts = &self.generator.world.accounts;
         let by = if let Request::Watch(stream, _) = request { self.generator.opened_by(*stream) } else { by };
         let Some(user) = accounts.user(by).filter(|user| accounts.enabled && !accounts.is_administrator(user)) else {
             return;
         };
-        let text = match answer {
-            Answer::Watch(answers) => answers.first().map_or("", |answer| &answer.cancel_reason),
-            Answer::Failed { text, .. } => text,
+        let text = match response {
+            Response::Watch(responses) => responses.first().map_or("", |response| &response.cancel_reason),
+            Response::Failed { text, .. } => text,
             _ => "",
         };
         // The reason of a refused watch contains the text.
@@ -93,7 +93,7 @@ impl Run {
             }
             let has_watchers = self.watchers.iter().any(|watcher| watcher.stream == stream);
             for side in self.sides.iter_mut().filter(|side| has_watchers && keeps_revoked(side.version).is_none()) {
-                let ended = side.streams[stream].answer().await;
+                let ended = side.streams[stream].confirmation().await;
                 if !ended.as_ref().is_err_and(|error| format!("{error:#}").contains("log in again")) {
                     bail!("{}: instead of the end of a stream with an invalid token: {ended:?}", side.version);
                 }
@@ -122,11 +122,12 @@ impl Run {
                     side.execute(Credentials::Missing, &Request::Cancel(*stream, *id)).await?;
                     ended.push((*stream, *id));
                 } else {
-                    let answer = side.streams[*stream].answer().await.context("a watcher without permission")?;
-                    if !answer.canceled || !answer.cancel_reason.contains(EtcdError::PermissionDenied.text()) {
-                        bail!("{}: instead of the end of a watcher without permission: {answer:?}", side.version);
+                    let response =
+                        side.streams[*stream].confirmation().await.context("a watcher without permission")?;
+                    if !response.canceled || !response.cancel_reason.contains(EtcdError::PermissionDenied.text()) {
+                        bail!("{}: instead of the end of a watcher without permission: {response:?}", side.version);
                     }
-                    ended.push((*stream, answer.watch_id));
+                    ended.push((*stream, response.watch_id));
                 }
             }
             ended.sort_unstable();

@@ -1,0 +1,7 @@
+//! The commands that show what has changed and put it back: `history`, `diff`, `undo` and `restore-keys`.
+
+pub(super) mod diff;
+pub(super) mod list;
+pub(super) mod restore_keys;
+mod selection;
+pub(super) mod undo;

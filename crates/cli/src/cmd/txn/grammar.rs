@@ -1,0 +1,231 @@
+//! Parser for transactions: comparisons, then two lists of operations, each terminated by an empty line.
+
+use std::ffi::OsString;
+use std::io::BufRead;
+
+use bytes::Bytes;
+use clap::{FromArgMatches as _, Subcommand};
+use stentor_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
+
+use crate::cmd::{del, get, put};
+use crate::failure::{Failure, Result};
+use crate::flags::like_go;
+use crate::go;
+
+/// The operations of a transaction.
+#[derive(Debug, Subcommand)]
+enum Operation {
+    Get(get::Args),
+    Put(put::Args),
+    Del(del::Args),
+}
+
+/// Parses a transaction. Calls `prompt` with the name of each part before reading it.
+pub(crate) fn read(input: &mut impl BufRead, mut prompt: impl FnMut(&str) -> Result<()>) -> Result<TxnRequest> {
+    prompt("compares:")?;
+    let compare = block(input, |line, _| compare(line))?;
+    prompt("success requests (get, put, del):")?;
+    let success = block(input, operation)?;
+    prompt("failure requests (get, put, del):")?;
+    let failure = block(input, operation)?;
+    Ok(TxnRequest { compare, success, failure })
+}
+
+/// Parses lines up to an empty one. `item` may read further lines from the input.
+fn block<R: BufRead, T>(input: &mut R, mut item: impl FnMut(&str, &mut R) -> Result<T>) -> Result<Vec<T>> {
+    let mut items = Vec::new();
+    loop {
+        let line = line(input)?;
+        let line = line.trim();
+        if line.is_empty() {
+            return Ok(items);
+        }
+        items.push(item(line, input)?);
+    }
+}
+
+/// Reads a line without its end. An incomplete line counts as the end of the input.
+fn line(input: &mut impl BufRead) -> Result<String> {
+    let mut line = Vec::new();
+    input.read_until(b'\n', &mut line).map_err(Failure::input)?;
+    if line.pop() != Some(b'\n') {
+        return Err(Failure::input("EOF"));
+    }
+    String::from_utf8(line).map_err(|_| Failure::input("the line is not valid UTF-8: write other bytes as \"\\xff\""))
+}
+
+/// Result of parsing a comparison, up to the first error.
+#[derive(Debug, Default)]
+struct Parts<'a> {
+    key: Vec<u8>,
+    operator: &'a str,
+    value: Option<Vec<u8>>,
+}
+
+/// Parses `"key") OPERATOR "value"`. Ignores the rest of the line.
+fn parts(text: &str) -> Parts<'_> {
+    let mut parts = Parts::default();
+    let Some((key, rest)) = go::unquote(text.trim_start_matches(' ')) else { return parts };
+    parts.key = key;
+    let Some(rest) = rest.strip_prefix(')').filter(|r| r.starts_with(' ')) else { return parts };
+    let rest = rest.trim_start_matches(' ');
+    let (operator, rest) = rest.split_at(rest.find(char::is_whitespace).unwrap_or(rest.len()));
+    parts.operator = operator;
+    parts.value = go::unquote(rest.trim_start_matches(' ')).map(|(value, _)| value);
+    parts
+}
+
+/// Parses a comparison, such as `mod("key") > "0"`.
+fn compare(line: &str) -> Result<Compare> {
+    let malformed = |more: String| Failure::input(format!("malformed comparison: {line}{more}"));
+    let (target, rest) = line.split_once('(').ok_or_else(|| malformed(String::new()))?;
+    let parts = parts(rest);
+    let Some(value) = parts.value else {
+        let key = go::quote(&parts.key);
+        return Err(malformed(format!("; got {target}({key}) {} \"\"", parts.operator)));
+    };
+    let invalid = || Failure::input(format!("invalid txn compare request: {line}"));
+    let number = |base| str::from_utf8(&value).ok().and_then(|v| go::parse_int(v, base).ok()).ok_or_else(invalid);
+    let (target, operand) = match target {
+        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
+        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
+        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(Bytes::from(value.clone()))),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
+        unknown => return Err(malformed(format!(" (unknown target {unknown})"))),
+    };
+    let result = match parts.operator {
+        "=" => CompareResult::Equal,
+        "!=" => CompareResult::NotEqual,
+        ">" => CompareResult::Greater,
+        "<" => CompareResult::Less,
+        unknown => return Err(malformed(format!(" (unknown operator {unknown}, expected one of = != > <)"))),
+    };
+    Ok(Compare {
+        result: result.into(),
+        target: target.into(),
+        key: parts.key.into(),
+        range_end: Bytes::new(),
+        target_union: Some(operand),
+    })
+}
+
+/// Parses an operation in the notation of the command line, such as `put key "a value"`. A put without a value uses the
+/// rest of the input as its value.
+fn operation(line: &str, input: &mut impl BufRead) -> Result<RequestOp> {
+    let words = words(line)?;
+    if words.len() < 2 {
+        return Err(Failure::input(format!("invalid txn compare request: {line}")));
+    }
+    let command = like_go(Operation::augment_subcommands(
+        clap::Command::new("txn").no_binary_name(true).subcommand_required(true).disable_help_subcommand(true),
+    ));
+    let operation = command.try_get_matches_from(words).and_then(|m| Operation::from_arg_matches(&m)).map_err(|e| {
+        eprintln!("{}", e.render().to_string().trim_end());
+        Failure::input(format!("invalid txn request: {line}"))
+    })?;
+    let request = match operation {
+        Operation::Get(get) => Request::RequestRange(get.request()?),
+        Operation::Put(put) => Request::RequestPut(put.request(input)?),
+        Operation::Del(del) => Request::RequestDeleteRange(del.request()?),
+    };
+    Ok(RequestOp { request: Some(request) })
+}
+
+/// Splits a line into words like a shell. Double-quoted words may contain escapes, single-quoted ones are literal.
+/// Drops a quote that is not closed.
+pub(crate) fn words(line: &str) -> Result<Vec<OsString>> {
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
+    while let Some(first) = rest.chars().next() {
+        let word = match first {
+            '"' if is_closed(rest) => {
+                Some(go::unquote(rest).ok_or_else(|| Failure::input("invalid escape sequence in a quoted string"))?)
+            }
+            '"' => None,
+            '\'' => rest[1..].split_once('\'').map(|(word, after)| (word.into(), after)),
+            _ => {
+                let (word, after) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+                Some((word.into(), after))
+            }
+        };
+        let (word, after) = word.unzip();
+        words.extend(word.map(crate::os::string).transpose()?);
+        rest = after.unwrap_or_else(|| &rest[1..]).trim_start();
+    }
+    Ok(words)
+}
+
+/// Returns whether the double quote at the start of `text` is followed by another one that isn't escaped.
+fn is_closed(text: &str) -> bool {
+    text[1..].replace(r"\\", "").replace(r#"\""#, "").contains('"')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failure::Exit;
+
+    fn parse(text: &str) -> Result<TxnRequest> {
+        read(&mut text.as_bytes(), |_| Ok(()))
+    }
+
+    fn message(text: &str) -> String {
+        let failure = parse(text).unwrap_err();
+        assert_eq!(failure.exit, Exit::InvalidInput);
+        failure.message.unwrap()
+    }
+
+    #[test]
+    fn parses_the_three_parts_of_a_transaction() {
+        let txn =
+            parse("  mod(\"a\")  >  \"0\" \nval(\"b\") != \"x\\ny\"\n\nput a \"x y\"\nget --prefix a\n\ndel b\n\n")
+                .unwrap();
+        assert_eq!(txn.compare.len(), 2);
+        assert_eq!(txn.compare[0].target_union, Some(TargetUnion::ModRevision(0)));
+        assert_eq!(txn.compare[0].result, i32::from(CompareResult::Greater));
+        assert_eq!(txn.compare[1].target_union, Some(TargetUnion::Value("x\ny".into())));
+        let Some(Request::RequestPut(put)) = &txn.success[0].request else { panic!("{txn:?}") };
+        assert_eq!((&put.key[..], &put.value[..]), (&b"a"[..], &b"x y"[..]));
+        let Some(Request::RequestRange(get)) = &txn.success[1].request else { panic!("{txn:?}") };
+        assert_eq!(&get.range_end[..], b"b");
+        assert!(matches!(txn.failure[0].request, Some(Request::RequestDeleteRange(_))));
+    }
+
+    #[test]
+    fn leases_are_compared_in_hexadecimal() {
+        let txn = parse("lease(\"a\") = \"1f\"\n\n\n\n").unwrap();
+        assert_eq!(txn.compare[0].target_union, Some(TargetUnion::Lease(31)));
+    }
+
+    #[test]
+    fn reports_errors_in_comparisons() {
+        assert_eq!(message("foo\n"), "malformed comparison: foo");
+        assert_eq!(message("mod(a) > \"0\"\n"), "malformed comparison: mod(a) > \"0\"; got mod(\"\")  \"\"");
+        assert_eq!(message("mod(\"a\") > 0\n"), "malformed comparison: mod(\"a\") > 0; got mod(\"a\") > \"\"");
+        assert_eq!(message("mod(\"a\")>\"0\"\n"), "malformed comparison: mod(\"a\")>\"0\"; got mod(\"a\")  \"\"");
+        assert_eq!(message("zod(\"a\") > \"0\"\n"), "malformed comparison: zod(\"a\") > \"0\" (unknown target zod)");
+        assert_eq!(message("mod(\"a\") > \"zz\"\n"), "invalid txn compare request: mod(\"a\") > \"zz\"");
+        assert!(message("mod(\"a\") >= \"0\"\n").contains("unknown operator >="));
+        assert_eq!(message("mod(\"a\") > \"0\""), "EOF");
+    }
+
+    #[test]
+    fn reports_errors_in_operations() {
+        assert_eq!(message("\nput\n"), "invalid txn compare request: put");
+        assert_eq!(message("\nfoo a\n"), "invalid txn request: foo a");
+        assert_eq!(message("\nget a --nope\n"), "invalid txn request: get a --nope");
+        assert_eq!(parse("\nput a\n").unwrap_err().exit, Exit::BadArgs);
+    }
+
+    #[test]
+    fn parses_quoted_words() {
+        let words = |line| words(line).unwrap().into_iter().map(OsString::into_encoded_bytes).collect::<Vec<_>>();
+        assert_eq!(words(r#"put "k k" 'it is' x'y "" ''"#), [&b"put"[..], b"k k", b"it is", b"x'y", b"", b""]);
+        assert_eq!(words(r#"a"b c"d "\xff\n" `r`"#), [&b"a\"b"[..], b"c\"d", b"\xff\n", b"`r`"]);
+        assert_eq!(words(r#"q "open 'too"#), [&b"q"[..], b"open", b"too"]);
+        assert!(super::words(r#"a "\q""#).is_err());
+    }
+}

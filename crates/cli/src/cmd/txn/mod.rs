@@ -1,0 +1,55 @@
+pub(super) mod grammar;
+
+use stentor_proto::etcdserverpb::TxnRequest;
+use stentor_proto::etcdserverpb::request_op::Request;
+
+use super::refuse_arguments;
+use crate::failure::Result;
+use crate::print::{Format, show};
+use crate::progress::waiting;
+use crate::session::Session;
+
+/// Execute one of two lists of operations atomically, depending on comparisons
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The transaction is read from standard input. It consists of three parts, each followed by an empty line:
+comparisons, operations to execute if all comparisons are true, and operations to execute otherwise.
+Comparisons use mod, create, ver, val or lease, and =, !=, < or >.
+
+Example:
+  stentorctl txn -i
+  mod(\"hello\") > \"0\"
+
+  put hello \"it was there\"
+  get hello
+
+  put hello \"it was not\"
+")]
+pub(crate) struct Args {
+    #[arg(hide = true)]
+    none: Vec<String>,
+    /// Print a prompt before each part of the input
+    #[arg(short, long)]
+    interactive: bool,
+}
+
+impl Args {
+    pub(crate) async fn run(self, session: &Session) -> Result<()> {
+        refuse_arguments(&self.none, "txn command does not accept argument")?;
+        session.printer.refuse(Format::Table)?;
+        let prompt = |what: &str| if self.interactive { show(format!("{what}\n")) } else { Ok(()) };
+        let request = grammar::read(&mut std::io::stdin().lock(), prompt)?;
+        let client = session.long_running_if(has_range(&request)).connect().await?;
+        let response = waiting("running the transaction", client.call(request)).await?;
+        show(session.printer.txn(&response))
+    }
+}
+
+/// Returns whether a transaction reads or deletes a range of keys.
+fn has_range(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
+        Some(Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
+        _ => false,
+    })
+}

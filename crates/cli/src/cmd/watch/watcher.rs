@@ -1,0 +1,176 @@
+//! Prints the responses of a watch, which the client library resumes after failures.
+
+use stentor_client::history::Moment;
+use stentor_client::{Client, Error, ErrorKind, KeyRange, Revision, WatchItem};
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::WatchResponse;
+use tokio::sync::mpsc;
+
+use super::follow;
+use crate::cmd::exec::Exec;
+use crate::failure::Result;
+use crate::print::show;
+use crate::session::Session;
+
+/// A watch, and an optional program to run for each event.
+#[derive(Clone, Debug)]
+pub(crate) struct Watcher {
+    pub(crate) range: KeyRange,
+    /// First revision; 0 for the next one.
+    pub(crate) revision: i64,
+    /// Moment after which the watch begins, instead of the revision.
+    pub(crate) since: Option<Moment>,
+    /// True to go on after a gap.
+    pub(crate) follow: bool,
+    pub(crate) prev_kv: bool,
+    pub(crate) progress_notify: bool,
+    pub(crate) exec: Option<Exec>,
+}
+
+/// Watch id of the progress notifications that respond to a request.
+const ALL_WATCHERS: i64 = -1;
+
+/// Reason with which servers refuse a range without keys.
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+
+impl Watcher {
+    /// Prints events until the server cancels the watch. Each message on `progress` requests a progress notification.
+    pub(crate) async fn run(self, client: &Client, session: &Session, mut progress: mpsc::Receiver<()>) -> Result<()> {
+        if self.follow || self.since.is_some() {
+            return follow::run(&self, client, session).await;
+        }
+        let request = client.watch(self.range.clone());
+        let request = match Revision::new(self.revision) {
+            Some(Revision::ZERO) => request,
+            Some(revision) => request.from(revision),
+            None => return show_refusal(&refusal(EtcdError::Compacted.text().to_owned()), session),
+        };
+        let request = if self.prev_kv { request.prev_kv() } else { request };
+        let mut watch = match request.with_responses().await {
+            // The library doesn't send a range that ends before it begins.
+            Err(error) if error.kind() == ErrorKind::InvalidArgument => {
+                return show_refusal(&refusal(EMPTY_RANGE.to_owned()), session);
+            }
+            started => started?,
+        };
+        // The library requests progress notifications of its own, which are not printed.
+        let mut pending = 0_usize;
+        // The library may overcome a refusal with a new token, so only the last one is printed.
+        let mut refused = None;
+        loop {
+            let item = tokio::select! {
+                item = watch.next() => item,
+                Some(()) = progress.recv() => {
+                    pending += 1;
+                    watch.control().request_progress();
+                    continue;
+                }
+            };
+            let response = match item {
+                Some(Ok(WatchItem::Response(response))) => response,
+                Some(Ok(_)) => continue,
+                Some(Err(error)) => return show_end(error, refused, session),
+                None => return Ok(()),
+            };
+            if response.canceled || response.compact_revision > 0 {
+                refused = Some(*response);
+            } else if !response.events.is_empty() {
+                self.show(&response, session).await?;
+            } else if self.wants_progress(&response, &mut pending) {
+                show(format!("progress notify: {}\n", response.header.map_or(0, |header| header.revision)))?;
+                self.show(&response, session).await?;
+            }
+        }
+    }
+
+    fn wants_progress(&self, notification: &WatchResponse, pending: &mut usize) -> bool {
+        if notification.watch_id != ALL_WATCHERS {
+            return self.progress_notify;
+        }
+        std::mem::replace(pending, pending.saturating_sub(1)) > 0
+    }
+
+    /// Prints a response, and runs the program for its events.
+    pub(super) async fn show(&self, response: &WatchResponse, session: &Session) -> Result<()> {
+        show(session.printer.watch(response))?;
+        match &self.exec {
+            Some(exec) => exec.run(response).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Prints the refusal that has ended a watch. Returns other errors.
+fn show_end(error: Error, refused: Option<WatchResponse>, session: &Session) -> Result<()> {
+    let is_cause = |response: &WatchResponse| match error.server_message() {
+        _ if response.compact_revision > 0 => true,
+        Some(message) => response.cancel_reason.ends_with(message),
+        None => response.cancel_reason.is_empty(),
+    };
+    match (refused.filter(is_cause), error.server_message().and_then(EtcdError::from_text)) {
+        (Some(response), _) => show_refusal(&response, session),
+        // The library reads a key before it watches, so the server has refused that read instead of the watch.
+        (None, Some(denied @ (EtcdError::PermissionDenied | EtcdError::UserEmpty))) => {
+            show_refusal(&refusal(format!("rpc error: code = {:?} desc = {}", denied.code(), denied.text())), session)
+        }
+        (None, _) => Err(error.into()),
+    }
+}
+
+fn refusal(cancel_reason: String) -> WatchResponse {
+    WatchResponse { created: true, canceled: true, cancel_reason, ..WatchResponse::default() }
+}
+
+fn show_refusal(response: &WatchResponse, session: &Session) -> Result<()> {
+    let reason = match response.cancel_reason.as_str() {
+        _ if response.compact_revision > 0 => EtcdError::Compacted.text(),
+        "" => EtcdError::FutureRev.text(),
+        reason => reason,
+    };
+    eprintln!("watch was canceled ({reason})");
+    if response.compact_revision > 0 {
+        eprintln!(
+            "History before revision {} is compacted. Add --follow to get the missed changes if the server has retained \
+             them, or else the current keys.",
+            response.compact_revision
+        );
+    }
+    show(session.printer.watch(response))
+}
+
+#[cfg(test)]
+mod tests {
+    use stentor_testkit::TestServer;
+
+    use super::*;
+    use crate::session::Globals;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_ends_if_the_store_is_replaced_by_a_backup() {
+        let server = TestServer::start().await.unwrap();
+        let backup = server.save().unwrap();
+        server.put("k", "lost").await.unwrap();
+        let session = Session::new(&Globals::default(), |_| None, |_| unreachable!()).unwrap();
+        let range = KeyRange::key("k");
+        let watcher = Watcher {
+            range,
+            revision: 0,
+            since: None,
+            follow: false,
+            prev_kv: false,
+            progress_notify: false,
+            exec: None,
+        };
+        let client = server.client();
+        let (progress, asked) = mpsc::channel(1);
+        let replace = async {
+            // The watcher takes the first request only once the server has confirmed it.
+            progress.send(()).await.unwrap();
+            drop(progress.reserve().await.unwrap());
+            server.restore(&backup).await.unwrap();
+        };
+        let (ended, ()) = tokio::join!(watcher.run(&client, &session, asked), replace);
+        let message = ended.unwrap_err().message.unwrap();
+        assert!(message.contains("the store's history was replaced"), "{message}");
+    }
+}

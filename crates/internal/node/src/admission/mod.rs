@@ -1,0 +1,24 @@
+//! Admission control: decides whether a request may proceed, and when.
+//!
+//! | limit | protects | over the limit, a request |
+//! |---|---|---|
+//! | [`quota`] | disk space | fails with `NoSpace` |
+//! | [`backpressure`] | watchers and compactions that fall behind | is delayed |
+//! | [`turns`] | the applier and the async threads | waits for its client's turn |
+//! | [`large_reads`] | memory and blocking threads | waits for a thread, and responds in smaller pieces |
+//!
+//! The limits are independent of each other, and know nothing of the log. [`writes`](crate::writes) shows the order in
+//! which a write passes them, and explains that order.
+
+mod backpressure;
+mod large_reads;
+mod pacer;
+mod quota;
+mod threads;
+mod turns;
+
+pub use self::backpressure::{Backpressure, Delivery, FADE, Lateness, MAX_BACKLOG_BYTES, TICK};
+pub use self::large_reads::{MEDIUM_BYTES, ReadAdmission, SMALL_BYTES, Share};
+pub use self::quota::Growth;
+pub use self::threads::FairThreads;
+pub(crate) use self::turns::{InlineTurns, WriteTurns, work_of};

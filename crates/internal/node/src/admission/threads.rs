@@ -1,0 +1,101 @@
+//! Blocking calls that take turns.
+
+use futures::future::BoxFuture;
+use stentor_mvcc::internal::work;
+use stentor_proto::EtcdError;
+use stentor_transport::{FairSemaphore, WorkAccount};
+use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::environment::Workers;
+
+/// Limits the number of concurrent blocking calls. The client that has caused the least [work] goes first.
+#[derive(Clone, Debug)]
+pub struct FairThreads(FairSemaphore);
+
+impl FairThreads {
+    /// Creates a limit of this many calls.
+    pub fn new(threads: usize) -> FairThreads {
+        FairThreads(FairSemaphore::new(threads))
+    }
+
+    /// Runs a blocking call in its turn, which lasts until the call ends, even if its caller is dropped.
+    ///
+    /// # Errors
+    /// Returns `Stopped` if the member is stopping.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        workers: Workers,
+        call: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, EtcdError> {
+        self.run_with_cost(workers, 1, call).await
+    }
+
+    /// Like [`FairThreads::run`], for a call with an estimated `cost`.
+    pub(crate) async fn run_with_cost<T: Send + 'static>(
+        &self,
+        workers: Workers,
+        cost: u64,
+        call: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, EtcdError> {
+        let (result, has_result) = oneshot::channel();
+        // The caller may be gone.
+        self.run_boxed(workers, cost, Box::new(move || drop(result.send(call())))).await?;
+        has_result.await.map_err(|_| EtcdError::Stopped)
+    }
+
+    /// Not generic, so that the code of the task is compiled only once.
+    fn run_boxed(
+        &self,
+        workers: Workers,
+        cost: u64,
+        call: Box<dyn FnOnce() + Send>,
+    ) -> BoxFuture<'static, Result<(), EtcdError>> {
+        let semaphore = self.0.clone();
+        let run = async move {
+            let permit = semaphore.acquire(1, cost).await;
+            let call = move || permit.charge(work::measure(call).1);
+            workers.blocking(call).await.map_err(|_| EtcdError::Stopped)
+        };
+        // A stream is polled only while its client reads. Without a task, a client could keep a permit by not reading.
+        let task = AbortOnDropHandle::new(tokio::spawn(WorkAccount::scope(WorkAccount::client(), run)));
+        Box::pin(async { task.await.unwrap_or(Err(EtcdError::Stopped)) })
+    }
+
+    /// Returns the number of running calls.
+    pub(crate) fn running(&self) -> usize {
+        self.0.in_use()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    impl FairThreads {
+        /// Takes all turns.
+        pub(crate) async fn occupy(&self) -> stentor_transport::Permits {
+            self.0.acquire(usize::MAX, 1).await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_is_no_longer_polled_keeps_no_turn() {
+        let threads = FairThreads::new(1);
+        let held = threads.occupy().await;
+        let mut stalled = Box::pin(threads.run(Workers::Tasks, || ()));
+        assert!(stalled.as_mut().now_or_never().is_none());
+        drop(held);
+        assert_eq!(threads.run(Workers::Tasks, || 1).await, Ok(1));
+    }
+
+    #[tokio::test]
+    async fn a_turn_lasts_until_the_call_ends() {
+        let threads = FairThreads::new(1);
+        let inside = threads.clone();
+        assert_eq!(threads.run(Workers::Threads, move || inside.running()).await, Ok(1));
+        assert_eq!(threads.running(), 0);
+    }
+}

@@ -1,0 +1,186 @@
+//! Keeps the runtime responsive while a task blocks on a disk.
+//!
+//! The thread that polls the network continues with the work it finds. If that blocks on a disk, no thread polls the
+//! network. Waking another thread for each write would cost more than most writes take. Instead, a separate thread
+//! checks periodically whether a task has been blocked for long, and only then wakes another worker.
+
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
+use std::thread::{self, JoinHandle, Thread};
+use std::time::Duration;
+
+use scopeguard::defer;
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+/// Maximum time a disk write may delay other tasks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Wakes another worker of the runtime if a task blocks for long. The monitoring thread ends with the last clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BlockingMonitor(Option<Arc<MonitorThread>>);
+
+#[derive(Debug)]
+struct MonitorThread {
+    activity: Arc<Activity>,
+    thread: Thread,
+    handle: Option<JoinHandle<()>>,
+}
+
+#[derive(Debug, Default)]
+struct Activity {
+    begun: AtomicU64,
+    ended: AtomicU64,
+    /// True while the thread waits to be woken.
+    sleeps: AtomicBool,
+    /// Tells the thread to stop.
+    stops: AtomicBool,
+}
+
+impl BlockingMonitor {
+    /// Starts to monitor the tasks of the current runtime. Does nothing if the runtime has only one thread.
+    ///
+    /// # Errors
+    /// Returns an error if the thread can't be started.
+    pub(crate) fn start() -> io::Result<BlockingMonitor> {
+        let runtime = Handle::current();
+        if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {
+            return Ok(BlockingMonitor::default());
+        }
+        let activity = Arc::<Activity>::default();
+        let watching = activity.clone();
+        let thread = thread::Builder::new().name("block-monitor".into()).spawn(move || watching.watch(&runtime))?;
+        Ok(BlockingMonitor(Some(Arc::new(MonitorThread {
+            activity,
+            thread: thread.thread().clone(),
+            handle: Some(thread),
+        }))))
+    }
+
+    /// Runs work that may block on a disk.
+    pub(crate) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        let Some(monitor) = &self.0 else { return work() };
+        monitor.activity.begun.fetch_add(1, Ordering::SeqCst);
+        if monitor.activity.sleeps.load(Ordering::SeqCst) {
+            monitor.thread.unpark();
+        }
+        // The end counts even after a panic.
+        defer! { monitor.activity.ended.fetch_add(1, Ordering::SeqCst); }
+        work()
+    }
+
+    /// Lets another thread run the task that was woken last. By default the runtime keeps it for the current thread,
+    /// which may be about to block on a disk.
+    pub(crate) fn release_lifo_slot(&self) {
+        if self.0.is_some() {
+            tokio::spawn(async {});
+        }
+    }
+}
+
+/// Yields to all tasks that are ready now. With tokio's `yield_now`, a busy thread resumes after up to 61 other polls.
+pub(crate) async fn yield_to_ready_tasks() {
+    let mut has_waited = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+impl Drop for MonitorThread {
+    fn drop(&mut self) {
+        self.activity.stops.store(true, Ordering::SeqCst);
+        self.thread.unpark();
+        // This takes at most one interval.
+        self.handle.take().map(JoinHandle::join);
+    }
+}
+
+impl Activity {
+    fn watch(&self, runtime: &Handle) {
+        let mut seen = 0;
+        while !self.stops.load(Ordering::SeqCst) {
+            let begun = self.begun.load(Ordering::SeqCst);
+            let is_blocked = self.ended.load(Ordering::SeqCst) != begun;
+            if begun != seen {
+                seen = begun;
+            } else if is_blocked {
+                // This task has been blocked since the last check. A worker that receives a new task polls the network
+                // afterwards.
+                runtime.spawn(async {});
+            } else {
+                self.sleeps.store(true, Ordering::SeqCst);
+                if self.begun.load(Ordering::SeqCst) == seen && !self.stops.load(Ordering::SeqCst) {
+                    thread::park();
+                }
+                self.sleeps.store(false, Ordering::SeqCst);
+                continue;
+            }
+            thread::sleep(CHECK_INTERVAL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Blocks a task in each round until another one has received a reply over the network.
+    #[test]
+    fn the_network_is_served_while_a_task_blocks() {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        runtime.block_on(async {
+            let monitor = BlockingMonitor::start().unwrap();
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let (mut server, _) = listener.accept().await.unwrap();
+            let echo = tokio::spawn(async move {
+                let mut byte = [0];
+                while server.read_exact(&mut byte).await.is_ok() {
+                    server.write_all(&byte).await.unwrap();
+                }
+            });
+            for round in 0..50 {
+                let (asked, ask) = mpsc::channel();
+                let (reply_sender, reply) = mpsc::channel();
+                let mut socket = client.try_clone().unwrap();
+                let asking = thread::spawn(move || {
+                    ask.recv().unwrap();
+                    let mut byte = [round];
+                    io::Write::write_all(&mut socket, &byte).unwrap();
+                    io::Read::read_exact(&mut socket, &mut byte).unwrap();
+                    reply_sender.send(byte[0]).unwrap();
+                });
+                let monitor = monitor.clone();
+                let blocked = tokio::spawn(async move {
+                    monitor.run(|| {
+                        asked.send(()).unwrap();
+                        reply.recv_timeout(Duration::from_secs(30))
+                    })
+                });
+                assert_eq!(blocked.await.unwrap(), Ok(round));
+                asking.join().unwrap();
+            }
+            drop(client);
+            echo.await.unwrap();
+        });
+    }
+
+    #[tokio::test]
+    async fn a_single_threaded_runtime_needs_no_monitor() {
+        let monitor = BlockingMonitor::start().unwrap();
+        assert!(monitor.0.is_none());
+        assert_eq!(monitor.run(|| 7), 7);
+    }
+}

@@ -1,0 +1,207 @@
+//! Connections to other members, over the real network or a simulated one.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use hyper_util::rt::TokioIo;
+use stentor_transport::Url;
+#[cfg(feature = "tls")]
+use stentor_transport::tls::PeerConnector;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::sleep;
+use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::settings::Settings;
+
+/// Time after which the next address of a host is tried, if the previous attempt is still pending.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// Idle time after which a connection is pinged.
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(1);
+
+/// Minimum keepalive timeout for store transfers, where pings queue behind up to a megabyte of data.
+const BULK_KEEPALIVE: Duration = Duration::from_secs(20);
+
+/// Byte stream to another member.
+pub trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for T {}
+
+/// Address of another member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// Name or address.
+    pub host: String,
+    /// Port of the member.
+    pub port: u16,
+    /// True if the connection uses TLS.
+    pub secure: bool,
+}
+
+impl Target {
+    fn of(url: &Url) -> Target {
+        Target { host: url.host().to_owned(), port: url.port(), secure: url.is_secure() }
+    }
+}
+
+/// Future that resolves to a connection to another member.
+pub type DialFuture = BoxFuture<'static, io::Result<Box<dyn PeerIo>>>;
+
+/// Connects to other members.
+#[derive(Clone)]
+pub struct Dialer(Arc<dyn Fn(Target) -> DialFuture + Send + Sync>);
+
+impl Dialer {
+    /// Creates a dialer that connects by calling `dial`.
+    pub fn new(dial: impl Fn(Target) -> DialFuture + Send + Sync + 'static) -> Dialer {
+        Dialer(Arc::new(dial))
+    }
+
+    /// Creates a dialer for TCP without TLS.
+    pub fn system() -> Dialer {
+        Dialer::without_tls("TLS between members is not set up".to_owned())
+    }
+
+    /// Like [`Dialer::system`], but connections that require TLS fail with `reason`.
+    pub fn without_tls(reason: String) -> Dialer {
+        Dialer::new(move |target| {
+            let reason = reason.clone();
+            Box::pin(async move {
+                if target.secure {
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
+                }
+                Ok(Box::new(connect(&target).await?) as Box<dyn PeerIo>)
+            })
+        })
+    }
+
+    /// Creates a dialer for TCP that uses TLS where the URL requires it.
+    #[cfg(feature = "tls")]
+    pub fn with_tls(connector: PeerConnector) -> Dialer {
+        Dialer::new(move |target| {
+            let connector = connector.clone();
+            Box::pin(async move {
+                let stream = connect(&target).await?;
+                if !target.secure {
+                    return Ok(Box::new(stream) as Box<dyn PeerIo>);
+                }
+                Ok(Box::new(connector.connect(stream, &target.host).await?) as Box<dyn PeerIo>)
+            })
+        })
+    }
+
+    /// Returns a channel to the member at `url`, which connects when it is first used.
+    ///
+    /// # Errors
+    /// Returns an error if the URL is invalid.
+    pub(crate) fn channel(&self, url: &str, settings: &Settings) -> Result<Channel, Status> {
+        self.channel_with_keepalive(url, settings, settings.time_limit())
+    }
+
+    /// Like [`Dialer::channel`], for transferring a whole store.
+    ///
+    /// # Errors
+    /// Returns an error if the URL is invalid.
+    pub(crate) fn bulk_channel(&self, url: &str, settings: &Settings) -> Result<Channel, Status> {
+        self.channel_with_keepalive(url, settings, settings.time_limit().max(BULK_KEEPALIVE))
+    }
+
+    /// Returns whether `url` is the peer URL of an etcd member. There is no time limit.
+    pub(crate) async fn is_etcd(&self, url: &Url) -> bool {
+        let ask = async {
+            let mut stream = (self.0)(Target::of(url)).await?;
+            stream.write_all(b"GET /raft/probing HTTP/1.0\r\n\r\n").await?;
+            stream.flush().await?;
+            let mut stream = stream.take(1024);
+            let mut response = Vec::new();
+            // etcd may take seconds to close the connection.
+            while stream.read_buf(&mut response).await? > 0 {
+                if String::from_utf8_lossy(&response).contains(r#"{"OK":true,"Now":"#) {
+                    return Ok(true);
+                }
+            }
+            Ok::<_, io::Error>(false)
+        };
+        ask.await.unwrap_or(false)
+    }
+
+    fn channel_with_keepalive(&self, url: &str, settings: &Settings, keepalive: Duration) -> Result<Channel, Status> {
+        let bad = |why: String| Status::invalid_argument(format!("the peer URL {url} {why}"));
+        let url = Url::parse(url).map_err(|error| bad(error.to_string()))?;
+        let target = Target::of(&url);
+        // The dialer adds TLS if the URL requires it.
+        let authority = format!("http://{}", url.as_str().split_once("://").map_or("", |(_, authority)| authority));
+        let endpoint = Endpoint::from_shared(authority).map_err(|error| bad(error.to_string()))?;
+        let dial = self.0.clone();
+        let connect = tower::service_fn(move |_| {
+            let connection = dial(target.clone());
+            async move { connection.await.map(TokioIo::new) }
+        });
+        Ok(endpoint
+            .connect_timeout(settings.connect_time())
+            .http2_keep_alive_interval(KEEPALIVE)
+            .keep_alive_timeout(keepalive)
+            .keep_alive_while_idle(true)
+            .connect_with_connector_lazy(connect))
+    }
+}
+
+async fn connect(target: &Target) -> io::Result<TcpStream> {
+    let addresses = lookup_host((target.host.as_str(), target.port)).await?.collect();
+    let stream = happy_eyeballs(addresses, TcpStream::connect).await?;
+    // Messages are written as a whole, so waiting for more data would only delay them.
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Happy Eyeballs (RFC 8305): starts the next attempt after [`HEAD_START`] or a failure; the first to succeed wins. So
+/// an address that drops packets doesn't use up the timeout.
+async fn happy_eyeballs<T, F>(addresses: Vec<SocketAddr>, connect: impl Fn(SocketAddr) -> F) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
+    let mut waiting = addresses.into_iter();
+    let mut attempts = FuturesUnordered::new();
+    let mut error = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
+    loop {
+        attempts.extend(waiting.next().map(&connect));
+        tokio::select! {
+            ended = attempts.next() => match ended {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(failed)) => error = failed,
+                None => return Err(error),
+            },
+            () = sleep(HEAD_START), if waiting.len() > 0 => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_address_does_not_hide_the_next_one() {
+        const SILENT: u16 = 1;
+        const REFUSING: u16 = 2;
+        let connect = |address: SocketAddr| async move {
+            match address.port() {
+                SILENT => std::future::pending().await,
+                REFUSING => Err(io::Error::from(io::ErrorKind::ConnectionRefused)),
+                port => Ok(port),
+            }
+        };
+        let addresses = |ports: &[u16]| ports.iter().map(|&port| SocketAddr::from(([10, 0, 0, 1], port))).collect();
+        let begun = tokio::time::Instant::now();
+        assert_eq!(happy_eyeballs(addresses(&[SILENT, REFUSING, 3]), connect).await.unwrap(), 3);
+        assert_eq!(begun.elapsed(), HEAD_START);
+        let refused = happy_eyeballs(addresses(&[REFUSING, REFUSING]), connect).await.unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    }
+}

@@ -1,0 +1,68 @@
+//! Failures of a journal in a database.
+
+use stentor_journal::{DatabaseError, Fault};
+
+/// Reason why a member can't use its journal.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum JournalError {
+    /// A call has failed.
+    #[error(transparent)]
+    Database(#[from] DatabaseError),
+    /// The database has lost rows that members had applied. All members stop until an operator decides.
+    #[error(
+        "the database has lost acknowledged writes, for example in a failover to an asynchronous standby, or because a \
+         backup was restored ({0}). To continue without them, start one member once with --force-new-cluster. To keep \
+         them, create a new cluster from the most recent cache with `stentor journal restore`. Don't use the cache of a \
+         member that has run on a copy of the database: its changes were never made here"
+    )]
+    Lost(#[source] Fault),
+    /// The cache belongs to another cluster.
+    #[error(
+        "the cache belongs to cluster {cache:x}, but the database has cluster {journal:x}: check --journal and \
+         --journal-cluster. To join that cluster, as after `stentor journal restore`, use an empty --data-dir"
+    )]
+    Foreign {
+        /// Id of the cache's cluster.
+        cache: u64,
+        /// Id of the journal's cluster.
+        journal: u64,
+    },
+    /// The journal no longer continues the cache of a running member, but no loss was found. A new start decides what
+    /// becomes of the cache.
+    #[error("{0}: this member must start again")]
+    Replaced(#[source] Fault),
+    /// The store is that of a member with Raft, or a restored one.
+    #[error("the data directory has a store that is no cache of a journal: use another directory")]
+    NotACache,
+    /// A restore has found a cluster under its name.
+    #[error("the database already has a cluster of this name: choose another one, or delete that cluster first")]
+    Exists,
+    /// The database has parts of a cluster, but not its head.
+    #[error(
+        "the database has only parts of a cluster of this name, and nothing was created: see `The journal is missing` in \
+         docs/guides/postgresql.md"
+    )]
+    Remains,
+    /// The head or a row can't be read.
+    #[error(
+        "{0}. Use the newest version of Stentor that has run on this journal. If this is that version, save a snapshot \
+         from a member that still runs, or take its cache, and restore that as a new cluster"
+    )]
+    Unreadable(#[source] Fault),
+    /// A snapshot wasn't published.
+    #[error("the snapshot wasn't published: {0}")]
+    Snapshot(&'static str),
+    /// The store can't be read for a snapshot.
+    #[error(transparent)]
+    Store(#[from] stentor_mvcc::Error),
+}
+
+impl From<Fault> for JournalError {
+    fn from(fault: Fault) -> JournalError {
+        match fault {
+            Fault::Replaced(_) | Fault::Diverged => JournalError::Replaced(fault),
+            Fault::Lost { .. } | Fault::MarkedLost => JournalError::Lost(fault),
+            Fault::DamagedHead | Fault::DamagedRow { .. } | Fault::TooNew { .. } => JournalError::Unreadable(fault),
+        }
+    }
+}

@@ -1,0 +1,310 @@
+//! Who leads the cluster, how far this member has caught up with the leader, and transfers of leadership.
+
+mod changes;
+mod stalls;
+mod watchdog;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use stentor_journal::DatabaseError;
+use stentor_proto::EtcdError;
+use stentor_proto::peerpb::ProgressResponse;
+use stentor_raft::RaftStatus;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::backend::{Backend, Handle};
+use crate::error::Halt;
+use crate::integrity::Checker;
+use crate::local::{LineageStatus, LocalState};
+use crate::read_barrier::Barrier;
+use crate::wait::until;
+
+/// Time for which watches stay open while a journal's database or a relay's source is unreachable. Managed databases
+/// take 30 s or more to fail over, and Kubernetes lists all keys again when a watch ends.
+pub const FAILOVER_TIME: Duration = Duration::from_secs(60);
+
+/// Minimum time that a member gets to take over the leadership before the next one is asked. On a slow network,
+/// a tenth of the election timeout is used if that is longer.
+const TAKE_OVER_TIME: Duration = Duration::from_millis(100);
+
+/// Interval of log lines that say how far a member has caught up.
+const CATCH_UP_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Reports whether there is a leader.
+#[derive(Clone, Debug)]
+pub struct LeaderWatch {
+    raft_status: watch::Receiver<RaftStatus>,
+    leaderless: watch::Receiver<bool>,
+    is_hung: watch::Receiver<bool>,
+    lacks_source: watch::Receiver<bool>,
+    lineage_status: watch::Receiver<LineageStatus>,
+}
+
+impl LeaderWatch {
+    /// Returns whether clients may see this member's data. They may not between a restore and the beginning of the new
+    /// lineage, nor while the other members refuse this one because they have another lineage.
+    pub fn has_current_lineage(&self) -> bool {
+        self.lineage_status.borrow().may_serve()
+    }
+
+    /// Returns once the other members refuse this one because they have another lineage. Cancel safe.
+    pub async fn refused(self) {
+        until(self.lineage_status, |status| status.is_refused).await;
+    }
+
+    /// Returns whether there is a leader now, and this member can follow it.
+    pub fn has_leader(&self) -> bool {
+        self.raft_status.borrow().leader.is_some() && !*self.is_hung.borrow() && !*self.lacks_source.borrow()
+    }
+
+    /// Returns once there has been no leader for three election timeouts, this member has hung for as long, or a relay has
+    /// lost its source. Cancel safe.
+    pub async fn lost(self) {
+        tokio::select! {
+            biased;
+            () = until(self.leaderless, |lost| *lost) => {}
+            () = until(self.is_hung, |is_hung| *is_hung) => {}
+            () = until(self.lacks_source, |lost| *lost) => {}
+        }
+    }
+
+    /// Returns once there has been no leader for `time`, this member has hung for as long, or it has
+    /// [halted](LeaderWatch::halted). Cancel safe.
+    pub async fn lost_for(self, time: Duration) {
+        tokio::select! {
+            biased;
+            () = lasts(self.raft_status, |status| status.leader.is_none(), time) => {}
+            () = lasts(self.is_hung, |is_hung| *is_hung, time) => {}
+        }
+    }
+
+    /// Returns once this member no longer takes part in its cluster because its disk has failed, so that callers don't
+    /// wait for updates that never come. Cancel safe.
+    pub async fn halted(mut self) {
+        // A driver that stops normally, or that has no other members, leaves the last leader in place.
+        let driver_ended = self.raft_status.wait_for(|_| false).await.is_err();
+        if !driver_ended || self.has_leader() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Returns once a condition has held for `time`, or holds when the sender is dropped. Cancel safe.
+async fn lasts<T>(mut state: watch::Receiver<T>, condition: fn(&T) -> bool, time: Duration) {
+    while state.wait_for(condition).await.is_ok() {
+        let ended = timeout(time, state.wait_for(|state| !condition(state))).await;
+        if !matches!(ended, Ok(Ok(_))) {
+            return;
+        }
+    }
+    // The member has ended, which callers learn in other ways.
+    std::future::pending::<()>().await;
+}
+
+/// Reports and transfers the leadership of the cluster.
+pub struct Leadership {
+    local: Arc<LocalState>,
+    checker: Arc<Checker>,
+    barrier: Barrier,
+    backend: Arc<dyn Backend>,
+    /// True if there has been no leader for three election timeouts.
+    leaderless: watch::Sender<bool>,
+}
+
+impl Leadership {
+    pub(crate) fn new(local: Arc<LocalState>, checker: Arc<Checker>, replication: &Handle) -> Leadership {
+        let Handle { barrier, backend, .. } = replication.clone();
+        Leadership { local, checker, barrier, backend, leaderless: watch::Sender::new(false) }
+    }
+
+    /// Returns the newest term that this member knows.
+    pub fn term(&self) -> u64 {
+        self.local.raft_status.borrow().term
+    }
+
+    /// Returns why this member can't use the database of its journal. Always `None` with Raft.
+    pub fn database_error(&self) -> Option<DatabaseError> {
+        self.backend.database_error()
+    }
+
+    /// Returns what slows the database of the journal down. Always `None` with Raft.
+    pub fn database_warning(&self) -> Option<String> {
+        self.backend.database_warning()
+    }
+
+    /// Returns the id of the leader that this member follows, which may be its own.
+    pub fn leader(&self) -> Option<u64> {
+        self.local.raft_status.borrow().leader
+    }
+
+    /// Returns the index of the last log entry that this member knows to be committed.
+    pub fn committed_index(&self) -> u64 {
+        self.local.progress.committed()
+    }
+
+    /// Returns a watch for calls that require a leader.
+    pub fn watch(&self) -> LeaderWatch {
+        LeaderWatch {
+            raft_status: self.local.raft_status.clone(),
+            leaderless: self.leaderless.subscribe(),
+            is_hung: self.local.is_hung.subscribe(),
+            lacks_source: self.local.lacks_source.subscribe(),
+            lineage_status: self.local.lineage_status.subscribe(),
+        }
+    }
+
+    /// Counts the voting members that are connected, including this one, and all voting members.
+    fn reachable_voters(&self) -> (usize, usize) {
+        let view = self.local.view();
+        let reachable = view.members().voters().filter(|id| self.backend.is_active(*id)).count();
+        (reachable, view.members().voters().count())
+    }
+
+    /// Returns once this member has applied every write that any member had acknowledged when this was called. Clients
+    /// are served only then: an earlier read would return old state, and a new watch would report old writes as new
+    /// events. If there is no quorum or no lineage yet, this keeps waiting. Cancel safe.
+    ///
+    /// It also waits until the leader or a majority has confirmed the running checksum, so that a member with different
+    /// data is out of service before its first client arrives.
+    ///
+    /// # Errors
+    /// Returns the failure if this member can't continue.
+    pub fn caught_up(&self) -> BoxFuture<'_, Result<(), Halt>> {
+        Box::pin(async move {
+            let mut passed = pin!(async {
+                self.barrier.pass_eventually().await?;
+                until(self.local.lineage_status.subscribe(), |status| status.has_begun && status.may_serve()).await;
+                Ok::<_, EtcdError>(())
+            });
+            loop {
+                match timeout(CATCH_UP_LOG_INTERVAL, &mut passed).await {
+                    Ok(Ok(())) => break,
+                    Ok(Err(_)) => match self.local.health.failure() {
+                        Some(halt) => return Err(halt),
+                        // The member is stopping, which its callers learn in other ways.
+                        None => std::future::pending::<()>().await,
+                    },
+                    // Without a leader, a separate log line reports that.
+                    Err(_) if self.leader().is_some() => {
+                        let progress = &self.local.progress;
+                        let applied = progress.applied();
+                        let committed = progress.committed();
+                        info!("catching up before serving clients: applied {applied} of {committed} log entries");
+                    }
+                    Err(_) => {}
+                }
+            }
+            // A journal's own checks have shown that it continues this member's cache, and its leader may be gone.
+            let needs_confirmation = !self.local.is_on_journal();
+            while !self.checker.compare_checksums().await && needs_confirmation {
+                self.checker.integrity.check()?;
+                info!("can't compare the data with the leader's yet: retrying before serving clients");
+                sleep(self.local.settings.election_timeout).await;
+            }
+            self.checker.integrity.check()
+        })
+    }
+
+    /// Returns once there is a leader. Cancel safe.
+    pub(crate) async fn wait_for_leader(&self) {
+        until(self.local.raft_status.clone(), |status| status.leader.is_some()).await;
+    }
+
+    /// Returns the index of the last log entry that was deleted. The log starts after it.
+    pub fn log_start(&self) -> u64 {
+        self.local.progress.log_start()
+    }
+
+    /// Transfers leadership to another voter, and returns once that voter is the leader.
+    ///
+    /// # Errors
+    /// Returns `NotLeader` if this member is not the leader, `BadLeaderTransferee` if `to` is not a voter, and
+    /// `Timeout` if it does not take over.
+    pub fn move_leader(&self, to: u64) -> BoxFuture<'_, Result<(), EtcdError>> {
+        Box::pin(async move {
+            if !self.local.is_leader() {
+                return Err(EtcdError::NotLeader);
+            }
+            if !self.local.view().members().voters().any(|voter| voter == to) {
+                return Err(EtcdError::BadLeaderTransferee);
+            }
+            if to == self.local.id() {
+                return Ok(());
+            }
+            self.backend.transfer_leadership(to).await?;
+            let mut raft_status = self.local.raft_status.clone();
+            let taken = raft_status.wait_for(|status| status.leader == Some(to));
+            match timeout(self.local.settings.election_timeout, taken).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) => Err(EtcdError::Stopped),
+                Err(_) => Err(EtcdError::TimeoutDueToLeaderFail),
+            }
+        })
+    }
+
+    /// Hands leadership over before a shutdown, so that the others don't have to wait for an election timeout.
+    /// Afterwards this member refuses to become the leader.
+    pub fn hand_over(&self, within: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // If the driver doesn't take the event, it has ended or is blocked on its disk, and can't take over
+            // leadership anyway.
+            let _ = timeout(within, self.backend.decline_leadership()).await;
+            self.transfer(within).await;
+        })
+    }
+
+    /// Transfers leadership to another member if this one is the leader.
+    fn transfer(&self, within: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if !self.local.is_leader() || self.reachable_voters().1 == 1 {
+                return;
+            }
+            let Ok(Some(leader)) = timeout(within, self.ask_successors()).await else {
+                warn!("leadership transfer failed: writes wait for an election");
+                return;
+            };
+            info!("transferred leadership to {}", self.local.name_of(leader));
+            // Writes that were forwarded to the new leader reach it before this read does. By the time the read
+            // returns, the other members know the new leader.
+            let _ = timeout(within, self.barrier.pass()).await;
+        })
+    }
+
+    /// Asks one member after the other to take over, and returns the new leader.
+    async fn ask_successors(&self) -> Option<u64> {
+        let take_over_time = TAKE_OVER_TIME.max(self.local.settings.election_timeout / 10);
+        let own = self.local.id();
+        let mut raft_status = self.local.raft_status.clone();
+        let mut successors = self.successors().await.into_iter().peekable();
+        while let Some(next) = successors.next() {
+            self.backend.transfer_leadership(next).await.ok()?;
+            let taken = async {
+                let taken = raft_status.wait_for(|status| status.leader.is_some_and(|leader| leader != own)).await;
+                taken.ok().and_then(|status| status.leader)
+            };
+            if successors.peek().is_none() {
+                return taken.await;
+            }
+            if let Ok(leader) = timeout(take_over_time, taken).await {
+                return leader;
+            }
+        }
+        None
+    }
+
+    /// Returns the voters that can take over, the most suitable one first.
+    async fn successors(&self) -> Vec<u64> {
+        let Ok(ProgressResponse { mut followers, .. }) = self.backend.followers().await else { return Vec::new() };
+        let view = self.local.view();
+        let votes = |id| view.members().voters().any(|voter| voter == id);
+        followers.retain(|follower| votes(follower.id) && self.backend.is_active(follower.id));
+        // Sort by `recent` instead of filtering: it is reset periodically, and then false for all until a heartbeat.
+        followers.sort_by_key(|follower| std::cmp::Reverse((follower.recent, follower.matched)));
+        followers.into_iter().map(|follower| follower.id).collect()
+    }
+}

@@ -1,0 +1,224 @@
+//! Lease checkpoints: the leader records in the log how much time leases have left, so that a restart or a new leader
+//! doesn't give abandoned leases their full TTL again.
+//!
+//! Leases that are renewed in time need no checkpoint, since they have their full TTL anyway. If a lease is renewed
+//! after a checkpoint, the checkpoint is reset before the client receives the response.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
+use stentor_proto::storagepb::log_entry::Op;
+use stentor_state::ApplyResponse;
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+
+use super::{Deadlines, Lessor, seconds};
+use crate::error::ProposeError;
+use crate::propose::Proposer;
+
+/// Time between two checkpoints.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum number of leases in one checkpoint, which is a single log entry.
+const MAX_LEASES: usize = 1_000;
+
+/// Maximum number of leases examined for one checkpoint. Renewals and grants wait meanwhile, for less than a
+/// millisecond.
+const MAX_LOOKED_AT: usize = 20_000;
+
+/// Maximum time that a lease may gain by a restart, or half its TTL if that is shorter. Clients renew leases after a
+/// third of the TTL, so leases of running clients are rarely checkpointed.
+const MAX_REGAINED: Duration = Duration::from_secs(60);
+
+/// Like [`MAX_REGAINED`], for a planned restart.
+const MAX_REGAINED_BY_STOP: Duration = Duration::from_secs(2);
+
+impl Deadlines {
+    fn has_checkpoint(&self, id: i64) -> bool {
+        self.by_id.get(&id).is_some_and(|lease| lease.stored < seconds(lease.ttl_seconds))
+    }
+
+    /// Returns the leases that would gain more than `max_regained` or half their TTL by a restart, with their remaining
+    /// time. Each call examines a limited number of leases, and continues where the last call ended.
+    fn checkpoint(&mut self, now: Instant, max_regained: Duration) -> Vec<LeaseCheckpoint> {
+        let mut checkpoints = Vec::new();
+        let start = self.checkpointed_to.map_or(Bound::Unbounded, Bound::Excluded);
+        self.checkpointed_to = None;
+        for (n, (id, lease)) in self.by_id.range_mut((start, Bound::Unbounded)).enumerate() {
+            let left = lease.deadline.saturating_duration_since(now);
+            let regained = lease.stored.saturating_sub(left);
+            if !left.is_zero() && regained >= max_regained.min(seconds(lease.ttl_seconds) / 2) {
+                // Rounded up, since a lease may last longer but never shorter.
+                let remaining = left.as_secs() + u64::from(left.subsec_nanos() > 0);
+                // Set before the entry is proposed, so that a renewal in the meantime knows that it has to reset it.
+                lease.stored = Duration::from_secs(remaining);
+                checkpoints.push(LeaseCheckpoint { id: *id, remaining_ttl: remaining as i64 });
+            }
+            if checkpoints.len() == MAX_LEASES || n + 1 == MAX_LOOKED_AT {
+                self.checkpointed_to = Some(*id);
+                break;
+            }
+        }
+        checkpoints
+    }
+}
+
+impl Lessor {
+    /// Checkpoints leases while this member leads, until stopped.
+    pub(crate) async fn run_checkpoints(self: Arc<Self>, proposer: Proposer) {
+        loop {
+            sleep(INTERVAL).await;
+            // If the checkpoint fails, a restart extends the leases, which is harmless.
+            if let Err(error) = self.checkpoint(MAX_REGAINED, &proposer).await {
+                debug!(%error, "leases could not be checkpointed");
+            }
+        }
+    }
+
+    /// Checkpoints all leases before a shutdown. Otherwise abandoned leases would never expire if the server restarts
+    /// often enough.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Proposer::propose`].
+    pub(crate) async fn checkpoint_all(&self, proposer: &Proposer) -> Result<(), ProposeError> {
+        self.deadlines.lock().checkpointed_to = None;
+        loop {
+            self.checkpoint(MAX_REGAINED_BY_STOP, proposer).await?;
+            if self.deadlines.lock().checkpointed_to.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Writes one checkpoint, if there is anything to write.
+    async fn checkpoint(&self, max_regained: Duration, proposer: &Proposer) -> Result<(), ProposeError> {
+        let _alone = self.checkpoints.write().await;
+        let (term, checkpoints) = {
+            let mut deadlines = self.deadlines.lock();
+            (deadlines.term, deadlines.checkpoint(Instant::now(), max_regained))
+        };
+        match term {
+            Some(term) if !checkpoints.is_empty() => propose(term, checkpoints, proposer).await.map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    /// Resets the checkpoints of renewed leases, in one entry, so that a restart doesn't shorten the time promised to
+    /// the client.
+    ///
+    /// # Errors
+    /// `NotLeader` if another member has become the leader and doesn't know of the renewal; the errors of
+    /// [`Proposer::propose`].
+    pub(crate) async fn reset_checkpoints(
+        self: &Arc<Self>,
+        ids: &[i64],
+        proposer: &Proposer,
+    ) -> Result<(), ProposeError> {
+        let (term, ids): (_, BTreeSet<i64>) = {
+            let deadlines = self.deadlines.lock();
+            (deadlines.term, ids.iter().copied().filter(|id| deadlines.has_checkpoint(*id)).collect())
+        };
+        let term = term.ok_or(EtcdError::NotLeader)?;
+        if ids.is_empty() {
+            return Ok(());
+        }
+        // Hold the lock in a separate task. This future isn't polled while its client reads no responses, and would
+        // block all checkpoints.
+        let reset = tokio::spawn(self.clone().reset(term, ids, proposer.clone()));
+        AbortOnDropHandle::new(reset).await.map_err(|_| EtcdError::Stopped)?
+    }
+
+    async fn reset(self: Arc<Self>, term: u64, ids: BTreeSet<i64>, proposer: Proposer) -> Result<(), ProposeError> {
+        // Keeps a checkpoint made before the renewal from entering the log after this entry.
+        let _others = self.checkpoints.read().await;
+        let full = ids.iter().map(|&id| LeaseCheckpoint { id, remaining_ttl: 0 }).collect();
+        if matches!(propose(term, full, &proposer).await?, ApplyResponse::NoOp) {
+            // The entry was committed in a later term, in which it has no effect.
+            return Err(EtcdError::NotLeader.into());
+        }
+        // Update this only after the commit. Otherwise a second renewal would see no checkpoint, and succeed while the
+        // store still has one.
+        let mut deadlines = self.deadlines.lock();
+        for id in &ids {
+            if let Some(lease) = deadlines.by_id.get_mut(id) {
+                lease.stored = seconds(lease.ttl_seconds);
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn propose(
+    term: u64,
+    checkpoints: Vec<LeaseCheckpoint>,
+    proposer: &Proposer,
+) -> Result<ApplyResponse, ProposeError> {
+    // A later leader may have renewed the leases.
+    proposer.propose(term, Op::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    /// Creates the deadlines of one lease per TTL, numbered from 1.
+    fn granted(start: Instant, ttls: impl IntoIterator<Item = i64>) -> Deadlines {
+        let mut deadlines = Deadlines { term: Some(1), ..Deadlines::default() };
+        for (id, ttl) in (1..).zip(ttls) {
+            deadlines.set(id, ttl, seconds(ttl), start + seconds(ttl));
+        }
+        deadlines
+    }
+
+    fn remaining(checkpoints: &[LeaseCheckpoint]) -> Vec<(i64, i64)> {
+        checkpoints.iter().map(|checkpoint| (checkpoint.id, checkpoint.remaining_ttl)).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leases_are_checkpointed_before_a_restart_would_extend_them_too_much() {
+        let start = Instant::now();
+        let mut deadlines = granted(start, [20, 3600, 40]);
+        let mut at = |seconds_later: u64| {
+            let now = start + Duration::from_secs(seconds_later);
+            remaining(&deadlines.checkpoint(now, MAX_REGAINED))
+        };
+        assert_eq!(at(9), []);
+        assert_eq!(at(10), [(1, 10)]);
+        assert_eq!(at(10), [], "the remaining time was checkpointed already");
+        assert_eq!(at(20), [(3, 20)], "the first lease has expired");
+        assert_eq!(at(60), [(2, 3540)]);
+        assert_eq!(at(119), []);
+        assert_eq!(at(120), [(2, 3480)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leases_that_are_renewed_in_time_are_not_checkpointed() {
+        let start = Instant::now();
+        let mut deadlines = granted(start, [60]);
+        for round in 1..100 {
+            let now = start + round * Duration::from_secs(20);
+            assert_eq!(deadlines.checkpoint(now, MAX_REGAINED), []);
+            deadlines.renew(1, now);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn checkpoints_are_bounded_and_continue_with_the_next_lease() {
+        let start = Instant::now();
+        let mut deadlines = granted(start, std::iter::repeat_n(600, 2 * MAX_LEASES + 5));
+        let sizes = [(); 4].map(|()| deadlines.checkpoint(start + MINUTE, MAX_REGAINED).len());
+        assert_eq!(sizes, [MAX_LEASES, MAX_LEASES, 5, 0]);
+
+        let mut deadlines = granted(start, std::iter::repeat_n(600, MAX_LOOKED_AT).chain([60]));
+        let short = start + Duration::from_secs(30);
+        assert_eq!(deadlines.checkpoint(short, MAX_REGAINED), [], "it is not looked at yet");
+        assert_eq!(remaining(&deadlines.checkpoint(short, MAX_REGAINED)), [(MAX_LOOKED_AT as i64 + 1, 30)]);
+    }
+}

@@ -1,0 +1,235 @@
+//! Operations on the whole store: hashes, snapshots and defragmentation. Only a few of each run at a time, since each
+//! holds a thread. The others wait in turn, for as long as a request may take.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use stentor_mvcc::internal::hash_while;
+use stentor_mvcc::snapshot::{SnapshotReader, Trailer};
+use stentor_mvcc::{Error, Hashed, KvHash};
+use stentor_proto::peerpb::HashKvResponse;
+use stentor_proto::{EtcdError, Revision};
+use stentor_transport::metrics::GaugeGuard;
+use tokio::time::Instant;
+use tracing::info;
+
+use crate::admission::FairThreads;
+use crate::local::LocalState;
+
+/// Maximum number of concurrent calls that read the whole store, for each kind of call.
+const MAX_SCANS: usize = 4;
+
+/// Bytes of a snapshot (about 0.1 ms) that are hashed before the thread yields the CPU.
+const HASHED_AT_ONCE: usize = 128 << 10;
+
+/// A snapshot that is being read, followed by its SHA-256.
+pub struct Snapshot {
+    reader: SnapshotReader,
+    /// `None` once the hash was returned.
+    trailer: Option<Trailer>,
+    threads: FairThreads,
+    local: Arc<LocalState>,
+    begun: Instant,
+}
+
+impl Snapshot {
+    /// Returns an estimate of the bytes that remain before the hash. It is 0 only if there are none.
+    pub fn remaining_bytes(&self) -> u64 {
+        self.reader.remaining_bytes()
+    }
+
+    /// Returns the memory in bytes that holds what was read ahead.
+    pub fn buffered_bytes(&self) -> usize {
+        self.reader.buffered_bytes()
+    }
+
+    /// Reads the next chunk of up to `max_bytes`, or `None` at the end. The last chunk is the hash.
+    ///
+    /// # Errors
+    /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
+    pub fn next_chunk(self, max_bytes: usize) -> BoxFuture<'static, Result<(Snapshot, Option<Bytes>), Error>> {
+        Box::pin(async move {
+            let threads = self.threads.clone();
+            let workers = self.local.environment.workers;
+            let mut snapshot = self;
+            let read = move || snapshot.read(max_bytes).map(|chunk| (snapshot, chunk));
+            threads.run(workers, read).await?
+        })
+    }
+
+    fn read(&mut self, max_bytes: usize) -> Result<Option<Bytes>, Error> {
+        let (Some(chunk), Some(trailer)) = (self.reader.next_chunk(max_bytes)?, &mut self.trailer) else {
+            return Ok(self.trailer.take().map(|trailer| Bytes::copy_from_slice(&trailer.finish())));
+        };
+        for piece in chunk.chunks(HASHED_AT_ONCE) {
+            // Writers may be waiting for this CPU.
+            std::thread::yield_now();
+            trailer.update(piece);
+        }
+        Ok(Some(chunk))
+    }
+
+    /// Records that the snapshot was sent completely.
+    pub fn sent(self) {
+        self.local.metrics.disk.backend_snapshot_duration.observe(self.begun.elapsed().as_secs_f64());
+    }
+}
+
+/// Hashes, snapshots and defragments the store of this member.
+pub struct Maintenance {
+    local: Arc<LocalState>,
+    hashes: FairThreads,
+    /// Limits the reading of chunks, so that a slow client doesn't block others.
+    snapshots: FairThreads,
+    defragmentations: FairThreads,
+}
+
+impl Maintenance {
+    pub(crate) fn new(local: Arc<LocalState>) -> Maintenance {
+        Maintenance {
+            hashes: FairThreads::new(MAX_SCANS),
+            snapshots: FairThreads::new(MAX_SCANS),
+            defragmentations: FairThreads::new(1),
+            local,
+        }
+    }
+
+    /// Hashes everything that the engine contains, and returns the revision of the store and the hash.
+    ///
+    /// # Errors
+    /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
+    pub fn hash_engine(&self) -> BoxFuture<'_, Result<(Revision, u32), Error>> {
+        Box::pin(async move {
+            let hash = self.hash(Hashed::Engine).await?;
+            Ok((hash.revision, hash.hash))
+        })
+    }
+
+    /// Hashes the pairs that existed at `revision`, or at the latest revision if it is 0.
+    ///
+    /// # Errors
+    /// Returns `Compacted` or `FutureRev` for an invalid revision, and the errors of [`Maintenance::hash_engine`].
+    pub fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<KvHash, Error>> {
+        Box::pin(self.hash(Hashed::Pairs(Revision::new(revision))))
+    }
+
+    /// Hashes this member's data up to `at`, which must be above zero.
+    ///
+    /// # Errors
+    /// Returns an error if the store can't be read, and `Stopped` if the member is stopping.
+    pub(crate) async fn hash_report(&self, at: i64) -> Result<HashKvResponse, Error> {
+        let (hash, compacted) = match self.hash(Hashed::History(Revision::new(at))).await {
+            Ok(KvHash { hash, compacted, .. }) => (Some(hash), compacted),
+            Err(Error::Refused(EtcdError::Compacted | EtcdError::FutureRev)) => (None, self.local.view().compacted()),
+            Err(error) => return Err(error),
+        };
+        Ok(HashKvResponse { hash, compact_revision: compacted.map_or(-1, Revision::get) })
+    }
+
+    /// Computes a hash, unless the future is dropped. A client that gives up and tries again would otherwise occupy all
+    /// threads for minutes, and keep compactions waiting.
+    async fn hash(&self, hashed: Hashed) -> Result<KvHash, Error> {
+        let store = self.local.store.clone();
+        let metrics = &self.local.metrics.mvcc;
+        let histogram = if hashed == Hashed::Engine { &metrics.hash_duration } else { &metrics.hash_rev_duration };
+        let histogram = histogram.clone();
+        let caller = Arc::new(());
+        let waiting = Arc::downgrade(&caller);
+        let hash = move || {
+            // The view is taken only when it is this call's turn, so that waiting calls don't hold one.
+            let view = store.view();
+            let begun = Instant::now();
+            hash_while(&view, hashed, &|| waiting.strong_count() > 0)
+                .inspect(|_| histogram.observe(begun.elapsed().as_secs_f64()))
+        };
+        self.hashes.run(self.local.environment.workers, hash).await?
+    }
+
+    /// Starts a snapshot of the store, which records `version` as its origin.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Maintenance::hash_engine`].
+    pub fn snapshot(&self, version: &'static str) -> BoxFuture<'_, Result<Snapshot, Error>> {
+        Box::pin(async move {
+            let begun = Instant::now();
+            let local = self.local.clone();
+            let store = local.store.clone();
+            let reader = self.snapshots.run(local.environment.workers, move || store.snapshot(version)).await??;
+            Ok(Snapshot { reader, trailer: Some(Trailer::default()), threads: self.snapshots.clone(), local, begun })
+        })
+    }
+
+    /// Returns unused disk space to the system.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Maintenance::hash_engine`].
+    pub fn defragment(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let local = self.local.clone();
+            // The work continues if the client disconnects, so it does its own reporting.
+            let defragment = move || {
+                let begun = Instant::now();
+                let _running = GaugeGuard::increment(&local.metrics.disk.defrag_inflight);
+                info!("defragmentation started");
+                local.store.defragment()?;
+                info!("defragmentation finished");
+                local.metrics.disk.backend_defrag_duration.observe(begun.elapsed().as_secs_f64());
+                Ok(())
+            };
+            self.defragmentations.run(self.local.environment.workers, defragment).await?
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::environment::{Environment, Workers};
+    use crate::metrics::tests::metrics;
+    use crate::node::Node;
+    use crate::settings::Settings;
+    use crate::storage::Disks;
+
+    fn maintenance(stop: &CancellationToken) -> Arc<Maintenance> {
+        let storage = Disks::new().storage().unwrap();
+        let environment = Environment { workers: Workers::Tasks, ..Environment::system() };
+        Node::start(storage, &Settings::default(), environment, metrics().1, None, stop).unwrap().0.maintenance.clone()
+    }
+
+    /// Returns whether a call still waits after a minute. Otherwise it must succeed.
+    async fn waits<T>(call: impl Future<Output = Result<T, Error>>) -> bool {
+        tokio::time::timeout(std::time::Duration::from_secs(60), call).await.map(Result::unwrap).is_err()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_defragmentations_are_limited() {
+        let stop = CancellationToken::new();
+        let maintenance = maintenance(&stop);
+        let another = maintenance.defragmentations.occupy().await;
+        assert!(waits(maintenance.defragment()).await);
+        drop(another);
+        assert!(!waits(maintenance.defragment()).await);
+        stop.cancel();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_reads_of_the_whole_store_are_limited() {
+        let stop = CancellationToken::new();
+        let maintenance = maintenance(&stop);
+
+        let hashing = maintenance.hashes.occupy().await;
+        assert!(waits(maintenance.hash_kv(0)).await);
+        assert!(waits(maintenance.hash_engine()).await);
+        assert!(!waits(maintenance.snapshot("test")).await, "snapshots have their own limit");
+        drop(hashing);
+        assert!(!waits(maintenance.hash_kv(0)).await);
+
+        let _reading = maintenance.snapshots.occupy().await;
+        assert!(waits(maintenance.snapshot("test")).await);
+        assert!(!waits(maintenance.hash_kv(0)).await);
+        stop.cancel();
+    }
+}

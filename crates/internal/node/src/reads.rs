@@ -1,0 +1,98 @@
+//! Reads of the replicated state.
+
+use std::sync::Arc;
+
+use stentor_proto::EtcdError;
+use stentor_state::auth::Request;
+use stentor_state::{Caller, View};
+
+use crate::admission::{InlineTurns, ReadAdmission};
+use crate::error::ProposeError;
+use crate::integrity::Integrity;
+use crate::local::LocalState;
+use crate::read_barrier::Barrier;
+
+/// Determines which writes a read sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// Every write that any member had acknowledged before the read.
+    Linearizable,
+    /// The writes that this member has applied, which needs no other member.
+    Serializable,
+}
+
+impl Consistency {
+    /// Converts the field `serializable` of a request.
+    pub fn from_serializable(serializable: bool) -> Consistency {
+        if serializable { Consistency::Serializable } else { Consistency::Linearizable }
+    }
+}
+
+/// Provides views for reads, and limits the reads that are large.
+pub struct Reads {
+    local: Arc<LocalState>,
+    integrity: Arc<Integrity>,
+    barrier: Barrier,
+    admission: ReadAdmission,
+    inline: InlineTurns,
+}
+
+impl Reads {
+    pub(crate) fn new(local: Arc<LocalState>, integrity: Arc<Integrity>, barrier: Barrier) -> Reads {
+        let LocalState { settings, environment, .. } = &*local;
+        let admission = ReadAdmission::new(environment.workers, settings.memory.read_bytes);
+        Reads { local, integrity, barrier, admission, inline: InlineTurns::new() }
+    }
+
+    /// Returns the limits for large reads.
+    pub fn admission(&self) -> &ReadAdmission {
+        &self.admission
+    }
+
+    /// Runs a short read or check on the async thread, and charges its [work](stentor_mvcc::internal::work) to the current
+    /// connection. If the connection is in debt, the call waits for its turn first. Cancel safe.
+    ///
+    /// Ranges and transactions fail with `Canceled` if they turn out to be long. Repeat them in [`ReadAdmission::run`].
+    /// Streams of responses must use that as well: here they would hold their turn while their client isn't reading.
+    pub fn inline<T>(&self, call: impl FnOnce() -> T) -> impl Future<Output = T> {
+        self.inline.run(call)
+    }
+
+    /// Returns the state for a read. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns `NotSupportedForLearner`, `Timeout` or `Stopped` if a linearizable read is not possible, and
+    /// [`Halt::Damaged`](crate::Halt::Damaged) for any read of damaged data.
+    pub async fn read(&self, consistency: Consistency) -> Result<View, ProposeError> {
+        if consistency == Consistency::Linearizable {
+            self.catch_up().await?;
+        }
+        // Check and take the view only after the barrier. An earlier view would lack the writes that the barrier waited
+        // for, and damage may have been found in the meantime.
+        self.integrity.check()?;
+        Ok(self.local.view())
+    }
+
+    /// Waits until this member has applied everything that was acknowledged before this call. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Reads::read`].
+    pub async fn catch_up(&self) -> Result<(), ProposeError> {
+        if self.local.is_learner() {
+            return Err(EtcdError::NotSupportedForLearner.into());
+        }
+        Ok(self.barrier.pass().await?)
+    }
+
+    /// Refuses a request without permission, before it causes any work. The permissions of this member may be outdated,
+    /// so it catches up before it refuses a request. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the errors of [`View::authorize`] and [`Reads::read`].
+    pub async fn authorize(&self, caller: &Caller, request: &Request<'_>) -> Result<(), ProposeError> {
+        if self.local.view().authorize(caller, request).is_err() {
+            self.read(Consistency::Linearizable).await?.authorize(caller, request)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,165 @@
+//! Calls between members, which are sent as messages through the database.
+//!
+//! Messages aren't durable, so a caller repeats its request until it has a response. A request may therefore be served
+//! twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
+use prost::Message as _;
+use scopeguard::defer;
+use stentor_journal::PeerMessage;
+use stentor_proto::EtcdError;
+use stentor_proto::peerpb::peer_call::Request;
+use stentor_proto::peerpb::peer_reply::Response;
+use stentor_proto::peerpb::{PeerCall, PeerReply};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+use tracing::warn;
+
+use super::Journal;
+use super::outage::with_timeout;
+use crate::node::Node;
+use crate::replication::calls;
+
+/// Maximum number of requests that are served at once. As many may wait, and further ones are dropped.
+pub(super) const MAX_REQUESTS: usize = 16_384;
+
+/// Size in bytes at which the batch for a member takes no more messages.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// Time after which a request is dropped, since its caller has given up. Hashing the whole store is exempt.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The calls of this member that wait for a response.
+#[derive(Default)]
+pub(super) struct Calls {
+    next: AtomicU64,
+    waiting: Mutex<BTreeMap<u64, oneshot::Sender<Bytes>>>,
+}
+
+/// Calls another member. Fails as soon as that member isn't active. Cancel safe.
+pub(super) async fn call(journal: &Journal, to: u64, request: Request) -> Result<Response, Status> {
+    let calls = &journal.calls;
+    let mut state = journal.state.subscribe();
+    let replied = async {
+        let number = calls.next.fetch_add(1, Ordering::Relaxed);
+        let (caller, mut reply) = oneshot::channel();
+        calls.waiting.lock().insert(number, caller);
+        defer! { calls.waiting.lock().remove(&number); }
+        let payload = PeerCall { sender: None, request: Some(request) }.encode_to_vec().into();
+        let message = PeerMessage { sender: journal.local.id(), number, is_response: false, payload };
+        let mut retry_after = journal.local.settings.election_timeout / 2;
+        loop {
+            journal.outbox.send((to, message.clone())).await.map_err(|_| EtcdError::Stopped)?;
+            match timeout(retry_after, &mut reply).await {
+                Ok(reply) => return reply.map_err(|_| EtcdError::Stopped),
+                Err(_) => retry_after += retry_after / 2,
+            }
+        }
+    };
+    let inactive = async { drop(state.wait_for(|state| !state.is_active(to)).await) };
+    let reply = tokio::select! {
+        biased;
+        () = inactive => return Err(Status::unavailable("this member doesn't keep up with the journal")),
+        reply = replied => reply?,
+    };
+    let PeerReply { response, code, message } =
+        PeerReply::decode(reply).map_err(|e| Status::internal(e.to_string()))?;
+    // A newer version may give a response that this one doesn't know.
+    response.ok_or_else(|| Status::new(if code == 0 { Code::Unknown } else { Code::from(code) }, message))
+}
+
+/// Sends this member's messages, and handles those that arrive. Never returns.
+pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>, outbox: mpsc::Receiver<(u64, PeerMessage)>) {
+    let (request_queue, requests) = mpsc::channel(MAX_REQUESTS);
+    futures::future::join(send_and_receive(&journal, request_queue, outbox), serve(&node, &journal, requests)).await;
+}
+
+async fn send_and_receive(
+    journal: &Journal,
+    requests: mpsc::Sender<PeerMessage>,
+    mut outbox: mpsc::Receiver<(u64, PeerMessage)>,
+) {
+    let poll_interval = journal.local.settings.heartbeat_interval;
+    let mut is_failing = false;
+    loop {
+        let awaits_replies = !journal.calls.waiting.lock().is_empty();
+        let mut next = tokio::select! {
+            biased;
+            () = journal.database.new_messages().notified() => None,
+            next = outbox.recv() => next,
+            // Poll as well, since notifications are late behind a pooler.
+            () = sleep(poll_interval), if awaits_replies => None,
+        };
+        let mut outgoing = BTreeMap::<u64, Vec<u8>>::new();
+        while outgoing.values().all(|batch| batch.len() < MAX_BATCH_BYTES)
+            && let Some((receiver, message)) = next.take().or_else(|| outbox.try_recv().ok())
+        {
+            outgoing.entry(receiver).or_default().extend(message.encode_length_delimited_to_vec());
+        }
+        let transfer = journal.database.send_and_receive(journal.local.id(), outgoing);
+        match with_timeout(journal.call_timeout(), transfer).await {
+            Ok(incoming) => {
+                is_failing = false;
+                incoming.into_iter().for_each(|batch| deliver(batch, &journal.calls, &requests));
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    warn!(%error, "can't exchange messages with the other members: retrying");
+                }
+                sleep(poll_interval).await;
+            }
+        }
+    }
+}
+
+fn deliver(mut batch: Bytes, calls: &Calls, requests: &mpsc::Sender<PeerMessage>) {
+    while let Ok(message) = PeerMessage::decode_length_delimited(&mut batch) {
+        if !message.is_response {
+            // If the queue is full, the sender repeats its request.
+            let _ = requests.try_send(message);
+        } else if let Some(caller) = calls.waiting.lock().remove(&message.number) {
+            // The caller may be gone.
+            let _ = caller.send(message.payload);
+        }
+    }
+}
+
+/// Serves the requests of other members. A repeated request is ignored while the first is in progress.
+async fn serve(node: &Node, journal: &Journal, requests: mpsc::Receiver<PeerMessage>) {
+    let in_progress = &Mutex::new(BTreeSet::new());
+    let serve = |PeerMessage { sender, number, payload, .. }| async move {
+        if !in_progress.lock().insert((sender, number)) {
+            return;
+        }
+        let response = match PeerCall::decode(payload).ok().and_then(|call| call.request) {
+            request @ Some(Request::HashKv(_)) => Ok(calls::serve(node, request).boxed().await),
+            request => timeout(SERVE_TIMEOUT, calls::serve(node, request)).await,
+        };
+        in_progress.lock().remove(&(sender, number));
+        let reply = match response {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(status)) => {
+                PeerReply { response: None, code: status.code().into(), message: status.message().to_owned() }
+            }
+            Err(_) => return,
+        };
+        let reply = PeerMessage {
+            sender: journal.local.id(),
+            number,
+            is_response: true,
+            payload: reply.encode_to_vec().into(),
+        };
+        // The receiver is in the same task.
+        let _ = journal.outbox.send((sender, reply)).await;
+    };
+    ReceiverStream::new(requests).for_each_concurrent(MAX_REQUESTS, serve).await;
+}

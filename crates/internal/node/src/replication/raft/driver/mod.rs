@@ -1,0 +1,551 @@
+//! The task that owns the replica and its log.
+//!
+//! It is an async task, although it blocks while the disk syncs: docs/design/decisions/0006 explains why.
+//!
+//! - `start.rs`: creates the driver, and elects a member that is the only voter.
+//! - `outputs.rs`: handles what the replica wants sent, applied or installed.
+//! - `purge.rs`: deletes log entries that nobody needs any more.
+//! - `data_loss.rs`: detects that a member has lost data, and lets it take part again.
+
+mod data_loss;
+mod outputs;
+mod purge;
+mod start;
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use stentor_mvcc::LogPosition;
+use stentor_proto::peerpb::{FollowerProgress, ProgressResponse};
+use stentor_proto::storagepb::{LogEntry, log_entry::Op};
+use stentor_proto::{EtcdError, log_entry};
+use stentor_raft::{Change, Follower, Membership, Message, Refused, Replica, ReplicaError, Role};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use self::outputs::Sink;
+use self::purge::CatchingUp;
+pub(crate) use self::start::join;
+use super::peers::{Event, Peers};
+use crate::apply::{Work, halt_member};
+use crate::environment::{BlockingMonitor, yield_to_ready_tasks};
+use crate::error::Halt;
+use crate::integrity::{Evidence, Integrity, Promises};
+use crate::local::{LocalState, Part, Retry};
+use crate::propose::{MAX_PENDING, Proposal};
+use crate::read_barrier::Waiter;
+use crate::replication::Feed;
+use crate::storage::ReceivedStore;
+use crate::wait::until_instant;
+
+/// Size in bytes at which a group of proposals is closed. Each group is written with one sync.
+const MAX_GROUP_BYTES: usize = 1 << 20;
+
+/// Maximum number of entries that wait to be applied. Beyond it, no proposals are accepted.
+const MAX_UNAPPLIED: u64 = MAX_PENDING as u64;
+
+/// Maximum number of bytes of committed entries that wait for the applier. Beyond it, no proposals are accepted.
+const MAX_UNAPPLIED_BYTES: usize = 64 << 20;
+
+/// Like [`MAX_UNAPPLIED_BYTES`], for dropping the entries that other members send. It is much higher, since a follower
+/// that falls behind the leader's log needs a whole snapshot.
+const MAX_WAITING_BYTES: usize = 512 << 20;
+
+/// Number of ticks after which a read index request counts as lost, and is repeated.
+const READ_ROUND_TIMEOUT_TICKS: u32 = 5;
+
+/// Maximum number of messages accepted before the replica processes them, so that they share a sync.
+const MAX_EVENTS: usize = 256;
+
+/// Size in bytes at which no more messages are accepted, since their entries are written together.
+const MAX_EVENT_BYTES: usize = 64 << 20;
+
+/// If a sync takes longer than this, the driver lets other tasks add proposals before the next one.
+const SLOW_SYNC: Duration = Duration::from_millis(1);
+
+/// The task that owns the replica.
+struct Driver {
+    replica: Replica,
+    local: Arc<LocalState>,
+    integrity: Arc<Integrity>,
+    feed: Feed,
+    /// Index of the last installed snapshot, which contains all earlier membership changes.
+    installed: u64,
+    /// Messages of other members and events about them.
+    events: mpsc::Receiver<Event>,
+    peers: Arc<Peers>,
+    /// Received store, set just before its message is passed to the replica.
+    received: Option<ReceivedStore>,
+    catching_up: CatchingUp,
+    /// Index after which the log should be checked for entries to delete.
+    purge_after: u64,
+    /// Last entry beyond the limit `catch_up_bytes` at the last check. The log is checked again when this changes.
+    checked_excess: u64,
+    /// True if the last group had several proposals, or if its sync took long.
+    is_busy: bool,
+    /// Retry schedule while the log lacks disk space or file descriptors.
+    retry: Option<Retry>,
+    blocking_monitor: BlockingMonitor,
+    /// True once this member is about to stop. It then refuses to take over leadership.
+    declines_leadership: bool,
+    /// End of the log when this member started.
+    last_at_start: LogPosition,
+    broken_lineage: Option<data_loss::BrokenLineage>,
+    /// Floors that aren't committed yet, by the id of the rejoining member that waits for each.
+    floors: BTreeMap<u64, (LogPosition, oneshot::Sender<LogPosition>)>,
+}
+
+/// Next event of the driver.
+enum Input {
+    Event(Event),
+    Stop,
+    Tick,
+    Applied,
+    /// The log is due for a retry.
+    Retry,
+    Changed(u64, Change),
+    Propose(Proposal),
+    Read(Waiter),
+}
+
+impl Driver {
+    /// Runs until the server stops and all accepted proposals are in the log, until the log fails, or until damage is
+    /// reported.
+    async fn run(mut self, stop: CancellationToken) {
+        let driven = self.drive(&stop).await;
+        if let Err(halt) = driven.and_then(|()| Ok(self.replica.sync_log().map_err(Arc::new)?)) {
+            halt_member(&self.local, &self.integrity, &self.feed.pending, Part::Log, &halt);
+            if self.has_others() {
+                // Publish that there is no leader, so that clients move to other members.
+                self.feed.publish_no_leader();
+            }
+            if let Some(message) = self.replica.timeout_now_message() {
+                self.peers.send(vec![message]);
+                // If the links were closed at once, the message would be lost.
+                sleep(self.local.settings.heartbeat_interval).await;
+            }
+        }
+        self.peers.close();
+    }
+
+    /// Proposes an operation that no caller waits for. Returns false if the replica refuses it.
+    fn propose_own(&mut self, op: Op) -> bool {
+        let time_unix_ms = self.local.clock.unix_ms();
+        let entry = LogEntry { time_unix_ms, by_member: true, op: Some(op), ..LogEntry::default() };
+        self.replica.propose(Bytes::new(), log_entry::encode(self.feed.pending.next_id(), &entry)).is_ok()
+    }
+
+    /// Applies a membership change to the replica. An invalid change has no effect on any member.
+    fn apply_change(&mut self, index: u64, change: Change) {
+        if index <= self.installed {
+            // The change is older than a received store, which already contains it.
+            return;
+        }
+        if let Err(error) = self.replica.apply_change(change) {
+            warn!(?change, %error, "ignored an invalid membership change");
+        }
+        if self.has_others() {
+            // Clear this before other members learn of the change. From then on, they may acknowledge writes that this
+            // member hasn't applied, so its reads need the barrier.
+            self.feed.reads.alone.store(false, Ordering::SeqCst);
+        }
+    }
+
+    async fn drive(&mut self, stop: &CancellationToken) -> Result<(), Halt> {
+        let mut ticks = interval(self.local.settings.heartbeat_interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stopping = false;
+        let mut damaged = pin!(self.integrity.damaged());
+        loop {
+            let input = tokio::select! {
+                biased;
+                damage = &mut damaged => return Err(Halt::Damaged(damage)),
+                () = stop.cancelled(), if !stopping => Input::Stop,
+                () = self.local.progress.reached() => Input::Applied,
+                Some((index, change)) = self.feed.changes.recv() => Input::Changed(index, change),
+                () = until_instant(self.retry.as_ref().map(|retry| retry.at)) => Input::Retry,
+                // Ticks have priority over inputs that may always be ready.
+                _ = ticks.tick(), if !self.is_alone() => Input::Tick,
+                proposal = self.feed.proposals.recv(), if self.takes_proposals() => match proposal {
+                    Some(proposal) => Input::Propose(proposal),
+                    None => return Ok(()),
+                },
+                Some(read) = self.feed.reads.queue.recv() => Input::Read(read),
+                Some(event) = self.events.recv() => Input::Event(event),
+                // Stop at once if the accepted proposals can't be logged or applied any more.
+                () = std::future::ready(()), if stopping && !self.can_finish() => return Ok(()),
+            };
+            match input {
+                Input::Stop => {
+                    // Accepted proposals are still logged, but no new ones are accepted.
+                    self.feed.proposals.close();
+                    // Proposals wait during a leadership transfer, which may never complete.
+                    self.replica.cancel_transfer();
+                    stopping = true;
+                }
+                Input::Tick => {
+                    self.local.progress.count_tick();
+                    self.run_detector(Some(Evidence::Tick))?;
+                    if self.integrity.detector().needs_reports() {
+                        self.peers.compare_logs_again();
+                    }
+                    self.replica.tick();
+                    self.feed.reads.rounds.tick(READ_ROUND_TIMEOUT_TICKS);
+                    self.feed.reads.rounds.retain(|read| !read.is_closed());
+                    // The log is checked again, since more entries may be on disk by now.
+                    self.purge_after = 0;
+                }
+                Input::Applied | Input::Retry => {}
+                Input::Event(event) => self.handle(event)?,
+                Input::Changed(index, change) => self.apply_change(index, change),
+                Input::Propose(proposal) => {
+                    if self.is_busy {
+                        // Let ready tasks run before the driver blocks on the disk, so that their proposals join the
+                        // batch. This also wakes another thread, so a single writer on a fast disk skips it.
+                        yield_to_ready_tasks().await;
+                    }
+                    self.propose_group(proposal);
+                }
+                Input::Read(read) => self.feed.reads.rounds.add(read),
+            }
+            self.feed.reads.gather();
+            // Take the queued messages too, so that they share this sync and aren't starved by proposals.
+            let mut count = 0;
+            let mut bytes = 0;
+            while count < MAX_EVENTS && bytes < MAX_EVENT_BYTES {
+                let Ok(event) = self.events.try_recv() else { break };
+                count += 1;
+                bytes += event.bytes();
+                self.handle(event)?;
+            }
+            self.advance()?;
+            if self.feed.reads.rounds.is_due() {
+                // The last round of reads has ended, and more reads are waiting for the next one.
+                self.advance()?;
+            }
+            self.prepare_log().await?;
+        }
+    }
+
+    fn handle(&mut self, event: Event) -> Result<(), Halt> {
+        match event {
+            // Drop entries while the applier is far behind, to bound memory. The leader sends its entries again.
+            // Proposals of followers are lost, as if the connection had failed.
+            Event::Message(message)
+                if (message.has_entries() || message.is_proposal())
+                    && self.local.progress.waiting_bytes() >= MAX_WAITING_BYTES => {}
+            // A member that can't write must not become the leader, since it would have to hand over at once.
+            Event::Message(message)
+                if message.is_timeout_now() && (self.declines_leadership || self.local.health.blocker().is_some()) => {}
+            Event::Message(message) => self.step(message),
+            Event::Validate(message, reply) => {
+                let valid = self.replica.validate(&message, self.local.clock.unix_ms());
+                if valid.is_err() {
+                    self.peers.compare_logs_again();
+                }
+                // The caller may be gone.
+                let _ = reply.send(valid);
+            }
+            Event::Received(message, content, received) => self.offer_store(message, *content, received)?,
+            Event::Unreachable(id) => {
+                self.replica.unreachable(id);
+                self.run_detector(Some(Evidence::Unreachable(id)))?;
+            }
+            Event::Empty(id) => {
+                self.replica.unreachable(id);
+                self.run_detector(Some(Evidence::Empty(id)))?;
+            }
+            Event::SnapshotSent(id, delivered) => self.replica.snapshot_sent(id, delivered),
+            Event::Transfer(to) => self.replica.transfer_leader(to),
+            Event::DeclineLeadership => self.declines_leadership = true,
+            Event::Flushed => self.purge_after = 0,
+            Event::Followers(reply) => {
+                let progress = |Follower { id, matched, recent, .. }| FollowerProgress { id, matched, recent };
+                let followers = self.replica.followers().into_iter().map(progress).collect();
+                // The caller may be gone.
+                let _ = reply.send(ProgressResponse { committed: self.replica.committed(), followers });
+            }
+            Event::Rejoin(id, reply) => {
+                if let Ok(floor) = self.replica.propose_floor(id) {
+                    self.floors.insert(id, (floor, reply));
+                }
+            }
+            // The callers may be gone.
+            Event::Summary(id, reply) => _ = reply.send((self.replica.summary(), self.durable_index_of(id))),
+            Event::CompareLogs(id, log, reply) => _ = reply.send(self.report_to(id, &log)?),
+            Event::Report { peer, durable_index, response, reply } => {
+                _ = reply.send(self.receive_report(peer, durable_index, *response)?)
+            }
+            Event::Floor(floor) => self.restore_promises(Promises { floor, term: floor.term })?,
+        }
+        Ok(())
+    }
+
+    /// Offers a received store to the replica.
+    fn offer_store(
+        &mut self,
+        message: Option<Message>,
+        (position, membership): (LogPosition, Membership),
+        received: ReceivedStore,
+    ) -> Result<(), Halt> {
+        // Handle earlier outputs first. Otherwise the applier could get entries after the store that already contains
+        // them.
+        self.advance()?;
+        if self.retry.is_some() {
+            received.refuse();
+            return Ok(());
+        }
+        // Mark the store before the replica sees it. Even a failed reset of the log may reach the disk, and then the
+        // next start needs this store.
+        let received = received.offered();
+        match self.replica.adopt_store(position, membership) {
+            Ok(true) => {
+                self.installed = position.index;
+                self.feed.send(Work::Install(received, position));
+            }
+            Ok(false) | Err(ReplicaError::Stalled(_)) => self.received = Some(received),
+            Err(error) => return Err(Arc::new(error).into()),
+        }
+        if let Some(message) = message {
+            self.step(message);
+        }
+        self.advance()
+    }
+
+    /// Passes a message to the replica, unless it is invalid or this member is outdated.
+    fn step(&mut self, message: Message) {
+        // A member with an older copy of its data has forgotten votes and acknowledgements, which Raft relies on
+        // (section 3.8 of the thesis). It could vote twice in a term, or for a log that lacks a committed entry.
+        if self.integrity.detector().is_outdated() {
+            return;
+        }
+        let from = message.from();
+        if let Err(invalid) = self.replica.step(message, self.local.clock.unix_ms()) {
+            self.peers.rejections.add(from, invalid.name(), &invalid);
+            // Unless the message is forged, one of the two members has lost data.
+            self.peers.compare_logs_again();
+        }
+    }
+
+    /// Preallocates space in the log while the driver is idle.
+    async fn prepare_log(&mut self) -> Result<(), Halt> {
+        let is_prepared = self.retry.is_some() || self.replica.log().is_prepared();
+        if !is_prepared && self.feed.proposals.is_empty() && self.events.is_empty() {
+            // Let the applier and the callers that it has woken run first.
+            yield_to_ready_tasks().await;
+            if self.feed.proposals.is_empty() && self.events.is_empty() {
+                self.blocking_monitor.run(|| self.replica.prepare_log()).map_err(Arc::new)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether proposals are accepted now. They wait while there is no leader, while this member transfers
+    /// leadership, and while the applier lags.
+    fn takes_proposals(&self) -> bool {
+        self.retry.is_none()
+            && self.has_leader()
+            && !self.replica.is_transferring_leadership()
+            && self.is_applier_keeping_up()
+    }
+
+    fn is_applier_keeping_up(&self) -> bool {
+        self.local.progress.waiting_bytes() < MAX_UNAPPLIED_BYTES
+            && self.replica.log().last().index.saturating_sub(self.local.progress.applied()) < MAX_UNAPPLIED
+    }
+
+    /// Returns true if accepted proposals can still be logged and applied.
+    fn can_finish(&self) -> bool {
+        self.retry.is_none() && self.has_leader() && !self.feed.work.is_closed()
+    }
+
+    fn has_leader(&self) -> bool {
+        self.replica.status().leader.is_some()
+    }
+
+    fn has_others(&self) -> bool {
+        let membership = self.replica.membership();
+        membership.voters.len() + membership.learners.len() > 1
+    }
+
+    fn is_alone(&self) -> bool {
+        self.feed.reads.alone.load(Ordering::SeqCst)
+    }
+
+    /// Proposes the queued proposals that fit into a group.
+    fn propose_group(&mut self, first: Proposal) {
+        let mut bytes = 0;
+        let mut count = 0;
+        let mut next = Some(first);
+        while let Some(proposal) = next {
+            // Skip proposals whose caller has given up, since they must not overwrite newer writes.
+            if self.feed.pending.has(proposal.id) {
+                bytes += proposal.data.len();
+                count += 1;
+                self.propose(proposal);
+            }
+            next = if bytes < MAX_GROUP_BYTES { self.feed.proposals.try_recv().ok() } else { None };
+        }
+        self.is_busy = count > 1;
+    }
+
+    fn propose(&mut self, Proposal { id, change, data, .. }: Proposal) {
+        let proposed = match change {
+            Some(change) => self.replica.propose_change(Bytes::new(), change, data),
+            None => self.replica.propose(Bytes::new(), data),
+        };
+        match proposed {
+            Ok(()) => {}
+            Err(Refused::Overloaded) => self.feed.pending.refuse(id, EtcdError::RequestTooManyRequests),
+            // This leader is being removed.
+            Err(Refused::NoLeader) => self.feed.pending.refuse(id, EtcdError::LeaderChanged),
+        }
+    }
+
+    /// Lets the replica process its inputs, and handles the outputs.
+    fn advance(&mut self) -> Result<(), Halt> {
+        if self.retry.as_ref().is_some_and(|retry| Instant::now() < retry.at) {
+            // Reads that already have their read index only wait for the applier.
+            self.feed.reads.serve(self.local.progress.applied());
+            return Ok(());
+        }
+        self.record_applied()?;
+        self.end_broken_lineage();
+        if let Some(round) = self.feed.reads.rounds.next() {
+            self.replica.read_index(round);
+        }
+        let start = Instant::now();
+        let before = self.replica.log().last();
+        let mut outputs = Sink {
+            halt: None,
+            feed: &mut self.feed,
+            peers: &self.peers,
+            blocking_monitor: &self.blocking_monitor,
+            catching_up: &mut self.catching_up,
+            received: &mut self.received,
+            installed: &mut self.installed,
+        };
+        match self.blocking_monitor.run(|| self.replica.advance(&mut outputs)) {
+            Ok(()) => {
+                if let Some(halt) = outputs.halt {
+                    return Err(halt);
+                }
+                self.on_log_written();
+            }
+            Err(error) => return self.on_log_failure(Halt::Log(Arc::new(error))),
+        }
+        if self.replica.log().last() != before {
+            let took = start.elapsed();
+            self.is_busy |= took > SLOW_SYNC;
+            self.local.metrics.disk.wal_fsync_duration.observe(took);
+            if took > 2 * self.local.settings.heartbeat_interval
+                && self.has_others()
+                && self.replica.status().role == Role::Leader
+            {
+                self.local.metrics.server.heartbeat_send_failures.inc();
+            }
+        }
+        if self.feed.work.is_closed() && self.has_others() {
+            // A member that can't apply entries must not lead, so the others take over.
+            return self.local.health.failure().map_or(Ok(()), Err);
+        }
+        self.feed.publish_committed(self.replica.committed());
+        self.local.progress.set_log_start(self.replica.log().start().index);
+        self.feed.reads.serve(self.local.progress.applied());
+        self.serve_floors();
+        let before_alone = self.awaited_before_alone();
+        let is_alone = self.is_sole_leader() && before_alone.is_none();
+        if is_alone != self.is_alone() {
+            self.feed.reads.alone.store(is_alone, Ordering::SeqCst);
+        }
+        // The applier wakes the driver when it reaches the first entry that anything waits for.
+        let lag = (!self.is_applier_keeping_up()).then(|| {
+            let last = self.replica.log().last().index;
+            (last + 1).saturating_sub(MAX_UNAPPLIED).max(self.local.progress.applied() + 1)
+        });
+        self.local.progress.set_awaited(
+            [before_alone, lag, self.feed.reads.rounds.awaited(), self.replica.blocking_change()]
+                .into_iter()
+                .flatten()
+                .min(),
+        );
+        Ok(())
+    }
+
+    fn on_log_written(&mut self) {
+        if let Some(retry) = self.retry.take() {
+            retry.succeeded(&self.local.health);
+            self.feed.raft_status.send_replace(self.replica.status());
+        }
+        if let Some(refused) = self.received.take() {
+            // The replica did not use the received store.
+            refused.refuse();
+        }
+    }
+
+    /// Schedules a retry if the log lacked disk space or a file descriptor.
+    fn on_log_failure(&mut self, halt: Halt) -> Result<(), Halt> {
+        if !halt.is_transient() {
+            return Err(halt);
+        }
+        self.retry = Some(Retry::schedule(self.retry.take(), Part::Log, &halt, &self.local.health));
+        if self.has_others() {
+            // If this member is the leader, the others elect another one.
+            self.feed.publish_no_leader();
+        }
+        Ok(())
+    }
+
+    /// Records the applied index, and deletes log entries that are no longer needed.
+    fn record_applied(&mut self) -> Result<(), Halt> {
+        // Read the index before taking the changes, which the applier sends in the opposite order. Otherwise the
+        // replica could count a change as applied that it hasn't made, and begin the next one. Only one at a time is
+        // safe (section 4.1 of the thesis).
+        let applied = self.local.progress.applied();
+        while let Ok((index, change)) = self.feed.changes.try_recv() {
+            self.apply_change(index, change);
+        }
+        if let Ok(term) = self.replica.log().term(applied) {
+            self.replica.applied(LogPosition { term, index: applied });
+        }
+        self.purge_log(applied)
+    }
+
+    /// Responds to each request for a floor once that is committed, and drops the request if it never will be.
+    fn serve_floors(&mut self) {
+        if self.floors.is_empty() {
+            return;
+        }
+        let status = self.replica.status();
+        for (id, (floor, reply)) in std::mem::take(&mut self.floors) {
+            // A committed floor is in the logs of a majority. A candidate that holds a forgotten vote of the rejoining
+            // member lacks it, and so can't win.
+            if self.replica.has_committed(floor) {
+                // The caller may be gone.
+                let _ = reply.send(floor);
+            } else if status.role == Role::Leader && status.term == floor.term {
+                self.floors.insert(id, (floor, reply));
+            }
+        }
+    }
+
+    /// Returns whether this member leads, and no other member can acknowledge writes. Even a learner could: it may
+    /// learn that it was promoted, and which entries are committed, before this member does.
+    fn is_sole_leader(&self) -> bool {
+        // A new leader knows what is committed only after it has committed an entry itself (section 6.4 of the thesis).
+        self.replica.status().role == Role::Leader && !self.has_others() && self.replica.has_committed_in_term()
+    }
+
+    /// Returns the entry that must be applied before reads may skip the barrier: the last one that may have been
+    /// acknowledged in an earlier term. From then on, reads skip it until another member is added.
+    fn awaited_before_alone(&self) -> Option<u64> {
+        let lacks_some = !self.is_alone() && self.local.progress.applied() < self.replica.committed();
+        (self.is_sole_leader() && lacks_some).then(|| self.replica.committed())
+    }
+}

@@ -1,0 +1,137 @@
+//! Creates the driver, and elects a member that is the only voter before it starts to serve.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use stentor_mvcc::LogPosition;
+use stentor_raft::log::{Durability, Log};
+use stentor_raft::{Membership, Options, Replica, ReplicaError};
+use tokio::sync::mpsc;
+
+use super::Driver;
+use super::purge::CatchingUp;
+use crate::apply::Applier;
+use crate::cluster;
+use crate::error::Halt;
+use crate::local::LocalState;
+use crate::node::Node;
+use crate::replication::raft::peers::{Peers, durable_indexes_in_log};
+use crate::replication::{self, Parts, Replication};
+
+/// Maximum number of queued messages from other members. Beyond it, the senders wait.
+const MAX_QUEUED_EVENTS: usize = 4_096;
+
+/// Prepares replication with Raft. If this member is the only voter, it has applied its whole log and has a lineage
+/// when this returns.
+///
+/// # Errors
+/// Returns an error if the log doesn't match the state of the store, or if it can't be continued.
+pub(crate) fn join(parts: Parts, log: Log) -> Result<Replication, Halt> {
+    let local = parts.local.clone();
+    let stop = parts.stop.clone();
+    let view = local.view();
+    let (event_queue, events) = mpsc::channel(MAX_QUEUED_EVENTS);
+    let durable_indexes =
+        durable_indexes_in_log(&log, view.applied().index).map_err(|e| Arc::new(ReplicaError::Read(e)))?;
+    let peers = Arc::new(Peers::new(local.clone(), parts.integrity.clone(), event_queue, durable_indexes));
+    peers.update_members();
+    // A member that forks a new cluster ignores the membership changes that are still in its log.
+    let members_from = if view.fork().is_some() { log.last().index + 1 } else { 0 };
+    let random = local.environment.random.clone();
+    let replica = Replica::new(log, options(&local), Box::new(move || random())).map_err(Arc::new)?;
+    parts.raft_status.send_replace(replica.status());
+    let (handle, feed, mut applier) = replication::connect(parts, peers.clone());
+    applier.members_from = members_from;
+    let mut driver = Driver {
+        last_at_start: replica.log().last(),
+        replica,
+        local,
+        integrity: applier.integrity.clone(),
+        feed,
+        installed: 0,
+        events,
+        peers: peers.clone(),
+        received: None,
+        catching_up: CatchingUp::default(),
+        purge_after: 0,
+        checked_excess: 0,
+        is_busy: false,
+        retry: None,
+        blocking_monitor: applier.blocking_monitor.clone(),
+        declines_leadership: false,
+        broken_lineage: None,
+        floors: BTreeMap::new(),
+    };
+    driver.elect_alone(&mut applier)?;
+    driver.begin_lineage_alone(&mut applier)?;
+    let fetch = driver.replica.lacks_store().then(|| ("fetch", peers.clone().fetch_store().boxed()));
+    let disk_space = ("disk-space", peers.clone().free_disk_space(applier.received.clone()).boxed());
+    let tasks = Box::new(|node: Arc<Node>| {
+        let publish = ("publish", node.membership.clone().publish().boxed());
+        [publish, disk_space].into_iter().chain(fetch).collect()
+    });
+    Ok(Replication { handle, driver: driver.run(stop).boxed(), applier, tasks })
+}
+
+/// Returns the options of the replica, derived from the state of the store.
+fn options(local: &LocalState) -> Options {
+    let view = local.view();
+    let settings = &local.settings;
+    let applied = view.applied();
+    // A joining member knows the others but doesn't take part before it has received its first snapshot.
+    let takes_part = applied != LogPosition::default();
+    let membership = if takes_part { cluster::membership(view.members()) } else { Membership::default() };
+    Options {
+        durability: if settings.unsafe_no_fsync { Durability::Buffered } else { Durability::Synced },
+        // A forked cluster has no earlier votes or acknowledgements to honour.
+        floor: if view.fork().is_some() { LogPosition::default() } else { cluster::floor(&local.identity) },
+        election_ticks: settings.election_ticks(),
+        ..Options::new(local.id(), applied, membership)
+    }
+}
+
+impl Driver {
+    /// Applies the entries that are known to be committed. If this member is the only voter after that, also elects it,
+    /// and applies the rest of its log.
+    fn elect_alone(&mut self, applier: &mut Applier) -> Result<(), Halt> {
+        let mut has_campaigned = false;
+        loop {
+            self.advance()?;
+            if let Some(halt) = self.local.health.blocker() {
+                // The start fails, and a supervisor retries it.
+                return Err(halt);
+            }
+            let mut has_applied = false;
+            while let Ok(work) = applier.work.try_recv() {
+                applier.apply_next(work)?;
+                has_applied = true;
+            }
+            if has_applied {
+                continue;
+            }
+            let is_only_voter = self.replica.membership().is_only_voter(self.replica.id());
+            if has_campaigned || self.is_alone() || !is_only_voter {
+                return Ok(());
+            }
+            has_campaigned = true;
+            self.replica.campaign().map_err(Arc::new)?;
+        }
+    }
+
+    /// Begins the lineage that the store awaits, if this member is the only voter. Call it after
+    /// [`Driver::elect_alone`].
+    fn begin_lineage_alone(&mut self, applier: &mut Applier) -> Result<(), Halt> {
+        if !self.replica.membership().is_only_voter(self.replica.id()) {
+            return Ok(());
+        }
+        let Some(op) = cluster::awaited_lineage(&self.local.view(), &self.local.environment) else { return Ok(()) };
+        self.propose_own(op);
+        self.elect_alone(applier)?;
+        if self.local.view().awaits_lineage() {
+            return Err(Halt::Internal("the only voter can't begin its lineage"));
+        }
+        // Without a flush, a crash would repeat a fork, and drop the members that were added since.
+        Ok(self.local.store.flush()?)
+    }
+}

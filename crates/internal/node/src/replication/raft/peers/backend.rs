@@ -1,0 +1,96 @@
+//! Calls to other members, mostly the leader, and the other parts of Raft's [`Backend`].
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures::stream::{self, BoxStream, StreamExt as _};
+use stentor_proto::EtcdError;
+use stentor_proto::peerpb::peer_call::Request;
+use stentor_proto::peerpb::peer_client::PeerClient;
+use stentor_proto::peerpb::peer_reply::Response;
+use stentor_proto::peerpb::{Clocks, MembersRequest, MembersResponse, PeerCall, ProgressResponse};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{Event, Link, Peers, lineage};
+use crate::backend::Backend;
+
+impl Peers {
+    /// Asks another member for the membership.
+    pub(super) async fn members(&self, of: u64) -> Result<MembersResponse, Status> {
+        let response = self.client(of)?.members(MembersRequest {}).await?.into_inner();
+        let local = &self.local;
+        lineage::check(&local.view(), of, response.lineage)?;
+        if response.cluster_id == local.identity.cluster_id && response.removed.contains(&local.id()) {
+            // A removed member may never receive the log entry about its removal.
+            local.removed.cancel();
+        }
+        Ok(response)
+    }
+
+    pub(super) fn client(&self, id: u64) -> Result<PeerClient<Channel>, Status> {
+        let channel = self.links.lock().get(&id).map(Link::channel);
+        channel.unwrap_or_else(|| Err(Status::unavailable("not connected to this member"))).map(PeerClient::new)
+    }
+}
+
+#[tonic::async_trait]
+impl Backend for Peers {
+    async fn call(&self, to: u64, request: Request) -> Result<Response, Status> {
+        if let Request::Members(_) = request {
+            // This request has an RPC of its own that doesn't check the sender, since a removed member must get a
+            // response too.
+            return self.members(to).await.map(Response::Members);
+        }
+        let call = PeerCall { sender: Some(self.context.sender(to)), request: Some(request) };
+        let reply = self.client(to)?.call(call).await?.into_inner();
+        reply.response.ok_or_else(|| Status::unknown("stentor: this member doesn't know the response"))
+    }
+
+    fn is_active(&self, id: u64) -> bool {
+        id == self.local.id() || self.links.lock().get(&id).is_some_and(Link::is_active)
+    }
+
+    async fn clocks(&self, of: u64) -> Option<(Clocks, Range<Instant>)> {
+        let local = &self.local;
+        let begun = Instant::now();
+        // This call measures only the round trip, since it needs neither a disk nor a third member. Other calls report
+        // failures.
+        let response = self.members(of).await.ok()?;
+        local.metrics.network.round_trip(of, begun.elapsed());
+        let is_expected = (response.cluster_id, response.member_id) == (local.identity.cluster_id, of);
+        Some((response.clocks.filter(|_| is_expected)?, begun..Instant::now()))
+    }
+
+    fn timekeepers(&self) -> Vec<u64> {
+        self.local.view().members().voters().collect()
+    }
+
+    async fn followers(&self) -> Result<ProgressResponse, EtcdError> {
+        self.context.ask(Event::Followers).await
+    }
+
+    async fn transfer_leadership(&self, to: u64) -> Result<(), EtcdError> {
+        self.context.send(Event::Transfer(to)).await
+    }
+
+    async fn decline_leadership(&self) -> Result<(), EtcdError> {
+        self.context.send(Event::DeclineLeadership).await
+    }
+
+    fn peer_urls(self: Arc<Self>) -> BoxStream<'static, String> {
+        let known = stream::iter(self.urls());
+        let asked = stream::once(async move {
+            // No member has this id, so all are asked.
+            self.look_up(0).await;
+            stream::iter(self.urls())
+        });
+        known.chain(asked.flatten()).boxed()
+    }
+
+    fn flushed(&self) {
+        // If the queue is full, the driver notices the flush at its next tick.
+        let _ = self.context.events.try_send(Event::Flushed);
+    }
+}

@@ -1,0 +1,84 @@
+//! State shared by all links to other members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stentor_proto::EtcdError;
+use stentor_proto::peerpb::Sender;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use super::event::Event;
+use super::lineage::Refusals;
+use crate::integrity::Integrity;
+use crate::local::LocalState;
+use crate::replication::calls::describe_lineage;
+
+/// Message that tells a member of its removal.
+pub(crate) const REMOVED: &str = "stentor: this member was removed from the cluster";
+
+/// Minimum pause before a broken link is restored.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+
+/// Maximum pause before the transfer of a store is repeated.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// State shared by all links.
+pub(crate) struct LinkContext {
+    pub(super) local: Arc<LocalState>,
+    pub(super) integrity: Arc<Integrity>,
+    /// Queue of the driver.
+    pub(crate) events: mpsc::Sender<Event>,
+    pub(super) refusals: Refusals,
+    /// Number of consecutive failed snapshot transfers, by receiver.
+    pub(super) failed_transfers: parking_lot::Mutex<BTreeMap<u64, u32>>,
+    /// Tells the open links to compare the logs again.
+    pub(super) compare_again: watch::Sender<()>,
+}
+
+impl LinkContext {
+    /// Returns the sender identity for messages to `to`.
+    pub(super) fn sender(&self, to: u64) -> Sender {
+        let identity = &self.local.identity;
+        let lineage = Some(describe_lineage(&self.local.view(), to));
+        Sender { cluster_id: identity.cluster_id, member_id: identity.member_id, to, lineage }
+    }
+
+    /// Returns a channel to the member at `url`.
+    pub(super) fn channel(&self, url: &str) -> Result<Channel, Status> {
+        self.local.environment.dialer.channel(url, &self.local.settings)
+    }
+
+    /// Waits for the response to a call that opens a link, with a timeout.
+    pub(super) async fn first_response<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Status> {
+        let response = timeout(self.local.settings.first_response_timeout(), call).await;
+        Ok(response.map_err(|_| Status::deadline_exceeded("no response in time"))??.into_inner())
+    }
+
+    /// Sends an event to the driver.
+    pub(crate) async fn send(&self, event: Event) -> Result<(), EtcdError> {
+        self.events.send(event).await.map_err(|_| EtcdError::Stopped)
+    }
+
+    /// Sends an event to the driver, and waits for its reply.
+    pub(crate) async fn ask<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> Result<T, EtcdError> {
+        let (reply, replied) = oneshot::channel();
+        self.send(event(reply)).await?;
+        replied.await.map_err(|_| EtcdError::Stopped)
+    }
+
+    /// Returns the pause after a failed transfer of a store, given the number of failures before it.
+    pub(super) fn backoff(&self, failures: u32) -> Duration {
+        self.pause().saturating_mul(2_u32.saturating_pow(failures)).min(MAX_BACKOFF)
+    }
+
+    pub(super) fn pause(&self) -> Duration {
+        self.local.settings.heartbeat_interval.max(MIN_PAUSE)
+    }
+}

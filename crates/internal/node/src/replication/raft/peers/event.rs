@@ -1,0 +1,54 @@
+//! The driver's queue: what the links, the gRPC service and the rest of the member tell it or ask it.
+
+use stentor_proto::peerpb::{CompareLogsResponse, LogSummary, ProgressResponse};
+use stentor_raft::log::LogPosition;
+use stentor_raft::{InvalidMessage, Membership, Message};
+use tokio::sync::oneshot;
+
+use crate::storage::ReceivedStore;
+
+/// An input of the driver. A `u64` is the id of the other member.
+pub(crate) enum Event {
+    /// Raft message.
+    Message(Message),
+    /// Asks whether the replica would accept this message now.
+    Validate(Message, oneshot::Sender<Result<(), InvalidMessage>>),
+    /// A received store, complete on disk, with its position and membership. It has no message if this member has
+    /// asked for it.
+    Received(Option<Message>, Box<(LogPosition, Membership)>, ReceivedStore),
+    /// The member can't be reached.
+    Unreachable(u64),
+    /// The member has responded that it has no data at all.
+    Empty(u64),
+    /// The transfer of a snapshot to the member has ended. The flag is true if it was delivered.
+    SnapshotSent(u64, bool),
+    /// Requests a leadership transfer to this voter.
+    Transfer(u64),
+    /// This member is about to stop, and no longer takes over leadership.
+    DeclineLeadership,
+    /// The store was flushed, so the log can delete more entries.
+    Flushed,
+    /// Requests the progress of the other members. Empty unless this is the leader.
+    Followers(oneshot::Sender<ProgressResponse>),
+    /// Requests a floor for a member that has lost its data. The sender is dropped if this member can't commit one.
+    Rejoin(u64, oneshot::Sender<LogPosition>),
+    /// Requests a summary of the log, and a committed entry that the given member is known to have had.
+    Summary(u64, oneshot::Sender<(LogSummary, u64)>),
+    /// Requests this member's report for a peer that has this log.
+    CompareLogs(u64, LogSummary, oneshot::Sender<CompareLogsResponse>),
+    /// The report of a peer that had the entry `durable_index` before it was asked. The reply is whether the logs
+    /// conflict.
+    Report { peer: u64, durable_index: u64, response: Box<CompareLogsResponse>, reply: oneshot::Sender<bool> },
+    /// The leader has committed a floor for this member.
+    Floor(LogPosition),
+}
+
+impl Event {
+    /// Returns an upper bound of the bytes added to the next log write.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Event::Message(message) => message.entry_bytes(),
+            _ => 0,
+        }
+    }
+}

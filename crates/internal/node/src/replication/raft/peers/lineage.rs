@@ -1,0 +1,142 @@
+//! Keeps members of different lineages apart, and tells a member that the others refuse it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use stentor_proto::EtcdError;
+use stentor_proto::peerpb::Lineage;
+use stentor_state::View;
+use tokio::time::Instant;
+use tonic::Status;
+use tracing::{error, warn};
+
+use crate::local::{LineageStatus, LocalState};
+use crate::replication::calls::describe_lineage;
+
+/// Message for a member of another lineage.
+const FOREIGN: &str = "stentor: the members belong to different lineages";
+
+/// Message for a member that was left behind by `--force-new-cluster` or a salvage.
+const SUPERSEDED: &str = "stentor: the receiver has begun a new lineage without this member";
+
+/// Minimum interval between two log lines about the same member.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Advice for the operator, since a member can't know which data is wanted.
+const HELP: &str = "a member was restored from a backup, started with --force-new-cluster, or has the data directory of \
+    another cluster; or members without their data have begun a new, empty cluster. No data was changed. Delete no data \
+    directory, and first find out which members have the data that you want. If most do, stop each of the others, move \
+    its data directory away, and start it with all members in --initial-cluster: it then copies the data, unless it was \
+    removed. If only a minority does, stop ALL members, start one of that minority once with --force-new-cluster, move \
+    the data directories of the others away, and add them again (`stentorctl member add`). To go back to a backup, stop \
+    ALL members and restore the same file on each";
+
+/// Checks that member `from`, which has sent `theirs`, shares the lineage of a member with this state.
+///
+/// # Errors
+/// Returns the status with which it is refused.
+pub(crate) fn check(view: &View, from: u64, theirs: Option<Lineage>) -> Result<(), Status> {
+    if is_shared(describe_lineage(view, from), theirs.unwrap_or_default()) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(if view.members().is_removed(from) { SUPERSEDED } else { FOREIGN }))
+}
+
+fn is_shared(a: Lineage, b: Lineage) -> bool {
+    // A member whose lineage is 0 hasn't applied its first entry yet, and may join any lineage. The exception is a
+    // restored member that its peer already knows. A member stores its lineage before it announces itself, so this one
+    // was restored a second time, with the same ids as before.
+    let may_follow = |new: Lineage, old: Lineage| !(new.is_restored && old.knows_receiver);
+    match (a.id, b.id) {
+        (0, 0) => true,
+        (0, _) => may_follow(a, b),
+        (_, 0) => may_follow(b, a),
+        _ => a.id == b.id || a.parent == b.id || b.parent == a.id,
+    }
+}
+
+/// The peers that refuse this member. Only responses on its outgoing connections count, since anybody can connect to
+/// it.
+#[derive(Default)]
+pub(super) struct Refusals {
+    /// A refusal lasts until the other member accepts this one, even if it becomes unreachable.
+    by_member: Mutex<BTreeMap<u64, Refusal>>,
+}
+
+struct Refusal {
+    is_superseded: bool,
+    logged: Instant,
+}
+
+impl Refusals {
+    /// Records that the link to a member has failed with `status`, which may be a refusal.
+    pub(super) fn failed(&self, local: &LocalState, by: u64, status: &Status) {
+        let reason = status.message();
+        if ![FOREIGN, SUPERSEDED, EtcdError::ClusterIDMismatch.text()].contains(&reason) {
+            return;
+        }
+        let now = Instant::now();
+        let was_refused = local.lineage_status.borrow().is_refused;
+        let mut by_member = self.by_member.lock();
+        let recent = by_member.get(&by).map(|last| last.logged).filter(|logged| now < *logged + LOG_INTERVAL);
+        by_member.insert(by, Refusal { is_superseded: reason == SUPERSEDED, logged: recent.unwrap_or(now) });
+        drop(by_member);
+        self.update(local);
+        let name = local.name_of(by);
+        let is_refused = local.lineage_status.borrow().is_refused;
+        if is_refused && (recent.is_none() || !was_refused) {
+            error!(reason, help = HELP, "not serving clients, because {name} has the data of another lineage");
+        } else if recent.is_none() {
+            warn!(reason, help = HELP, "continuing without {name}, which has the data of another lineage");
+        }
+    }
+
+    /// Records that a member has accepted this one.
+    pub(super) fn accepted(&self, local: &LocalState, by: u64) {
+        self.by_member.lock().remove(&by);
+        self.update(local);
+    }
+
+    /// Recomputes and publishes whether this member may serve clients.
+    pub(super) fn update(&self, local: &LocalState) {
+        // The view is taken under the lock, so that an older state never overwrites a newer one.
+        let by_member = self.by_member.lock();
+        let view = local.view();
+        let voters = view.members().voters().count();
+        let accepting = view.members().voters().filter(|id| !by_member.contains_key(id)).count();
+        let is_superseded =
+            by_member.iter().any(|(id, refusal)| refusal.is_superseded && view.members().get(*id).is_some());
+        let now = LineageStatus {
+            has_begun: view.lineage().id != 0,
+            is_awaited: view.awaits_lineage(),
+            is_refused: is_superseded || (accepting < voters && accepting <= voters / 2),
+        };
+        local.lineage_status.send_if_modified(|status| std::mem::replace(status, now) != now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_members_that_lag_may_have_another_lineage() {
+        let of = |id, parent| Lineage { id, parent, ..Lineage::default() };
+        let restored = |id, knows_receiver| Lineage { id, parent: 0, is_restored: true, knows_receiver };
+        for (a, b, expected) in [
+            (of(1, 0), of(1, 0), true),
+            (of(1, 0), of(2, 0), false),
+            (of(0, 0), of(2, 0), true),
+            (of(1, 0), of(2, 1), true),
+            (of(2, 1), of(3, 1), false),
+            (restored(0, false), restored(0, false), true),
+            (restored(0, false), restored(1, false), true),
+            (restored(0, false), restored(1, true), false),
+            // A member that is being repaired has no data.
+            (of(0, 0), restored(1, true), true),
+        ] {
+            assert_eq!([is_shared(a, b), is_shared(b, a)], [expected; 2], "{a:?}, {b:?}");
+        }
+    }
+}

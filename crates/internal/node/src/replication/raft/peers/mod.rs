@@ -1,0 +1,223 @@
+//! The outgoing links to the other members. `../service/` is the receiving side.
+//!
+//! - `link.rs`: sends Raft messages to one member.
+//! - `context.rs`: the state that all links share.
+//! - `event.rs`: what links and the service tell the driver.
+//! - `backend.rs`: calls to other members, and the rest of Raft's [`Backend`](crate::backend::Backend).
+//! - `compare_logs.rs`: compares the logs of two members before they exchange messages.
+//! - `lineage.rs`: keeps members of different lineages apart.
+//! - `rejections.rs`: counts and logs invalid messages.
+//! - `send_store.rs`: sends a snapshot to a member that the log can't bring up to date.
+//! - `fetch_store.rs`: asks for a snapshot while this member has only its log.
+//! - `disk_space.rs`: deletes a damaged store if its replacement doesn't fit beside it.
+
+mod backend;
+mod compare_logs;
+mod context;
+mod disk_space;
+mod event;
+mod fetch_store;
+pub(super) mod lineage;
+mod link;
+mod rejections;
+mod send_store;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use stentor_proto::peerpb::MembersResponse;
+use stentor_proto::storagepb::MemberRecord;
+use stentor_raft::Message;
+use stentor_state::Store;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{debug, warn};
+
+pub(crate) use self::compare_logs::durable_indexes_in_log;
+pub(crate) use self::context::REMOVED;
+pub(crate) use self::event::Event;
+use context::LinkContext;
+use lineage::Refusals;
+use link::Link;
+use rejections::Rejections;
+
+use crate::effects::{Effect, Subscriber};
+use crate::integrity::Integrity;
+use crate::local::LocalState;
+
+/// The links to the other members.
+pub(crate) struct Peers {
+    local: Arc<LocalState>,
+    pub(crate) context: Arc<LinkContext>,
+    /// Result of [`durable_indexes_in_log`] at the start.
+    durable_indexes_in_log: BTreeMap<u64, u64>,
+    links: Mutex<BTreeMap<u64, Link>>,
+    /// Tasks that send a store, by receiver.
+    snapshots: Mutex<BTreeMap<u64, AbortOnDropHandle<()>>>,
+    pub(crate) rejections: Rejections,
+    /// Notified when a received store didn't fit on the disk.
+    pub(crate) disk_full: Notify,
+    /// Start of the last lookup of an unknown member. One lookup serves all waiting callers, since any caller can claim
+    /// to be a new member.
+    last_lookup: tokio::sync::Mutex<Option<Instant>>,
+}
+
+impl Peers {
+    /// Creates the state without any links. [`Peers::update_members`] opens them.
+    pub(crate) fn new(
+        local: Arc<LocalState>,
+        integrity: Arc<Integrity>,
+        events: mpsc::Sender<Event>,
+        durable_indexes_in_log: BTreeMap<u64, u64>,
+    ) -> Peers {
+        Peers {
+            rejections: Rejections::new(local.metrics.clone()),
+            context: Arc::new(LinkContext {
+                local: local.clone(),
+                integrity,
+                events,
+                refusals: Refusals::default(),
+                compare_again: watch::Sender::default(),
+                failed_transfers: Mutex::default(),
+            }),
+            local,
+            durable_indexes_in_log,
+            disk_full: Notify::new(),
+            links: Mutex::default(),
+            snapshots: Mutex::default(),
+            last_lookup: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Opens and closes links to match the members in the store.
+    pub(crate) fn update_members(&self) {
+        self.context.refusals.update(&self.local);
+        let view = self.local.view();
+        let members = view.members();
+        let own = self.local.id();
+        let mut links = self.links.lock();
+        links.retain(|id, link| members.get(*id).is_some_and(|member| member.peer_urls == link.urls()));
+        for member in members.iter().filter(|member| member.id != own) {
+            links
+                .entry(member.id)
+                .or_insert_with(|| Link::open(self.context.clone(), member.id, member.peer_urls.clone()));
+        }
+        self.snapshots.lock().retain(|id, _| members.get(*id).is_some());
+        if members.is_removed(own) {
+            self.local.removed.cancel();
+        }
+    }
+
+    /// Returns whether there is a link to a member.
+    pub(crate) fn knows(&self, id: u64) -> bool {
+        self.links.lock().contains_key(&id)
+    }
+
+    /// Returns the URLs of all links.
+    pub(crate) fn urls(&self) -> Vec<String> {
+        self.links.lock().values().flat_map(Link::urls).cloned().collect()
+    }
+
+    /// Returns whether `id` is another member of this cluster. The store may not contain a member that joined a moment
+    /// ago, so the known members are asked as well. Cancel safe.
+    pub(crate) async fn is_member(&self, id: u64) -> bool {
+        let local = &self.local;
+        if id == local.id() {
+            return false;
+        }
+        if local.view().members().get(id).is_some() || self.knows(id) {
+            return true;
+        }
+        self.look_up(id).await;
+        self.knows(id)
+    }
+
+    /// Looks up a member that the store doesn't know yet, by asking the known members. A member that was offline may
+    /// have missed how the leader joined, and must respond to the leader to receive that entry. Cancel safe.
+    pub(crate) async fn look_up(&self, id: u64) {
+        let arrived = Instant::now();
+        let mut last_lookup = self.last_lookup.lock().await;
+        let is_removed = self.local.view().members().is_removed(id);
+        if self.knows(id) || is_removed || last_lookup.is_some_and(|began| began > arrived) {
+            return;
+        }
+        let began = Instant::now();
+        let known: Vec<u64> = self.links.lock().keys().copied().collect();
+        // The members are asked in parallel, since some may be down and the new member doesn't wait long.
+        let ask = |other| timeout(self.local.settings.response_timeout(), self.members(other));
+        let mut responses: FuturesUnordered<_> = known.into_iter().map(ask).collect();
+        while !self.knows(id)
+            && let Some(response) = responses.next().await
+        {
+            if let Ok(Ok(response)) = response {
+                self.link_to_new(response);
+            }
+        }
+        *last_lookup = Some(began);
+    }
+
+    /// Creates links to the members in `response` that this member doesn't know.
+    fn link_to_new(&self, response: MembersResponse) {
+        let LocalState { identity, store, .. } = &*self.local;
+        if response.cluster_id != identity.cluster_id {
+            return;
+        }
+        let view = store.view();
+        let is_new = |member: &MemberRecord| member.id != identity.member_id && !view.members().is_removed(member.id);
+        let mut links = self.links.lock();
+        for member in response.members.into_iter().filter(is_new) {
+            links.entry(member.id).or_insert_with(|| Link::open(self.context.clone(), member.id, member.peer_urls));
+        }
+    }
+
+    /// Aborts all transfers of stores to other members.
+    pub(crate) fn stop_snapshots(&self) {
+        self.snapshots.lock().clear();
+    }
+
+    /// Closes all links.
+    pub(crate) fn close(&self) {
+        self.links.lock().clear();
+        self.snapshots.lock().clear();
+    }
+
+    /// Sends messages. A message is dropped if it has no link or the link's queue is full, and Raft repeats it.
+    pub(crate) fn send(&self, messages: Vec<Message>) {
+        let links = self.links.lock();
+        for message in messages {
+            let to = message.to();
+            if message.is_snapshot() {
+                let urls = links.get(&to).map(|link| link.urls().to_vec()).unwrap_or_default();
+                let sending = tokio::spawn(send_store::send_snapshot(self.context.clone(), to, urls, message));
+                self.snapshots.lock().insert(to, AbortOnDropHandle::new(sending));
+                continue;
+            }
+            let Some(link) = links.get(&to) else {
+                debug!(to = format!("{to:x}"), "no connection to a member");
+                continue;
+            };
+            match message.to_wire() {
+                Ok(wire) => link.send(wire),
+                Err(error) => warn!(%error, "can't encode a message to another member"),
+            }
+        }
+    }
+
+    /// Sends the store to a member that has asked for it.
+    pub(crate) async fn send_store(&self, to: u64) -> Result<(), tonic::Status> {
+        let urls = self.links.lock().get(&to).map(|link| link.urls().to_vec()).unwrap_or_default();
+        send_store::send(&self.context, to, &urls, None).await
+    }
+}
+
+impl Subscriber for Peers {
+    fn notify(&self, effect: Effect<'_>, _: &Store) {
+        if matches!(effect, Effect::MembersChanged | Effect::LineageBegun | Effect::StoreReplaced) {
+            self.update_members();
+        }
+    }
+}

@@ -1,0 +1,590 @@
+//! The Raft state machine of one member.
+
+mod data_loss;
+mod deferred;
+mod lost_store;
+mod options;
+mod outputs;
+mod proposals;
+mod read_rounds;
+mod ready;
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+
+use raft::eraftpb::{Entry, MessageType};
+use raft::{Config, RawNode, ReadState, StateRole};
+
+use self::deferred::DeferredProposals;
+pub use self::options::Options;
+pub use self::outputs::{Committed, Follower, Outputs, RaftStatus, Role};
+use self::proposals::join_proposals;
+use self::read_rounds::ReadRounds;
+use self::ready::Step;
+use crate::error::{Refused, ReplicaError};
+use crate::log::{Durability, HardState, Log, LogError, LogPosition};
+use crate::logger::logger;
+use crate::membership::{Change, Membership};
+use crate::message::Message;
+use crate::payload::Payload;
+use crate::storage::{self, Storage};
+use crate::validation::{self, InvalidMessage, MAX_NUMBER};
+
+/// Number of election timeouts after which a deferred proposal is dropped.
+const DEFERRED_PROPOSAL_TIMEOUTS: u64 = 5;
+
+/// The Raft state machine of one member.
+pub struct Replica {
+    node: RawNode<Storage>,
+    id: u64,
+    durability: Durability,
+    election_ticks: usize,
+    status: RaftStatus,
+    /// This member's id and a random number, which distinguish the read rounds of this process from those of other
+    /// members and of earlier processes, whose responses may be outdated.
+    read_prefix: Vec<u8>,
+    /// Read requests of all members while this one is the leader.
+    rounds: ReadRounds,
+    /// Proposals that can't be processed yet.
+    deferred: DeferredProposals,
+    random: Box<dyn FnMut() -> u64 + Send>,
+    /// The last random election timeout, in ticks.
+    election_timeout: usize,
+    /// Cached result of `is_leaving`, with the term and the index of the pending change for which it was computed.
+    leaving: Option<((u64, u64), bool)>,
+    /// The leader's request to start an election, received while a membership change had to be applied first.
+    postponed_campaign: Option<Message>,
+    /// Remaining steps of the library's last `Ready`. Empty between two calls unless the log is stalled.
+    steps: VecDeque<Step>,
+    /// The settings for restarting the library, while this member [lacks a store](Replica::lacks_store).
+    awaiting_store: Option<Config>,
+    /// See [`Options::floor`].
+    floor: LogPosition,
+    /// See [`Replica::set_required_log`].
+    required: LogPosition,
+    /// The last floor that this member has proposed for each other one.
+    floors: BTreeMap<u64, LogPosition>,
+}
+
+impl Replica {
+    /// Creates a replica that continues from `log`. Uses `random` for election timeouts.
+    ///
+    /// # Errors
+    /// Log and store don't fit together, the options are invalid, or the term of the floor can't be written.
+    pub fn new(
+        mut log: Log,
+        options: Options,
+        mut random: Box<dyn FnMut() -> u64 + Send>,
+    ) -> Result<Replica, ReplicaError> {
+        let start = log.start();
+        let last = log.last();
+        let lacks_store = options.applied.index == 0 && start.index > 0;
+        let applied = if lacks_store { start } else { options.applied };
+        if applied.index < start.index || applied.index > last.index {
+            return Err(ReplicaError::StoreOutsideLog { applied, first: start.index + 1, last: last.index });
+        }
+        let hard_state = log.hard_state();
+        if hard_state.term.max(last.term) > MAX_NUMBER || hard_state.commit > last.index {
+            return Err(ReplicaError::InvalidHardState {
+                term: hard_state.term.max(last.term),
+                commit: hard_state.commit,
+                last: last.index,
+            });
+        }
+        if hard_state.term < options.floor.term {
+            // This member may have voted in any earlier term.
+            log.append(Some(HardState { term: options.floor.term, vote: 0, ..hard_state }), &[], options.durability)?;
+        }
+        let config = Config {
+            id: options.id,
+            election_tick: options.election_ticks,
+            heartbeat_tick: options.heartbeat_ticks,
+            applied: applied.index,
+            max_size_per_msg: options.max_message_bytes,
+            max_inflight_msgs: options.max_inflight_messages,
+            check_quorum: true,
+            pre_vote: true,
+            max_uncommitted_size: options.max_uncommitted_bytes,
+            max_committed_size_per_ready: options.max_committed_bytes,
+            ..Config::default()
+        };
+        let storage = Storage { log, membership: options.membership, applied, failure: RefCell::new(None) };
+        let node = RawNode::new(&config, storage, &logger()).map_err(library)?;
+        let read_prefix = [options.id, random()].map(u64::to_be_bytes).concat();
+        let status = RaftStatus { term: node.raft.term, leader: None, role: Role::Follower };
+        let mut replica = Replica {
+            node,
+            id: options.id,
+            durability: options.durability,
+            election_ticks: options.election_ticks,
+            status,
+            read_prefix,
+            rounds: ReadRounds::default(),
+            deferred: DeferredProposals::default(),
+            random,
+            election_timeout: options.election_ticks,
+            leaving: None,
+            postponed_campaign: None,
+            steps: VecDeque::new(),
+            awaiting_store: lacks_store.then_some(config),
+            floor: options.floor,
+            required: LogPosition::default(),
+            floors: BTreeMap::new(),
+        };
+        replica.draw_election_timeout();
+        Ok(replica)
+    }
+
+    /// Advances the logical clock by one tick.
+    pub fn tick(&mut self) {
+        self.deferred.tick(DEFERRED_PROPOSAL_TIMEOUTS * self.election_ticks as u64);
+        if self.is_stalled() {
+            return;
+        }
+        self.keep_election_timeout();
+        if self.can_campaign() || self.is_leader() {
+            self.node.tick();
+        } else {
+            // Count the tick without letting it start an election.
+            self.node.raft.election_elapsed += 1;
+        }
+    }
+
+    /// Starts an election immediately, if this member [can campaign](Replica::can_campaign). A sole voter wins at once.
+    ///
+    /// # Errors
+    /// An error in the Raft library.
+    pub fn campaign(&mut self) -> Result<(), ReplicaError> {
+        if self.can_campaign() { self.node.campaign().map_err(library) } else { Ok(()) }
+    }
+
+    /// Requests a read index (Raft thesis, section 6.4): once that entry is applied, all reads that have arrived so far
+    /// are linearizable. The request is lost if there is no leader or the leader changes, and must then be repeated in
+    /// a new round. A new round replaces a pending one.
+    pub fn read_index(&mut self, round: u64) {
+        if self.is_stalled() {
+            return;
+        }
+        let context = [&self.read_prefix[..], &round.to_be_bytes()].concat();
+        if self.is_leader() {
+            self.rounds.add(self.id, context.into());
+        } else {
+            self.node.read_index(context);
+        }
+    }
+
+    /// Processes a message from another member. `unix_ms` is the time of its arrival in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// [`InvalidMessage`] if no correct member sends this message. It then has no effect.
+    pub fn step(&mut self, message: Message, unix_ms: u64) -> Result<(), InvalidMessage> {
+        self.validate(&message, unix_ms)?;
+        self.step_valid(message);
+        Ok(())
+    }
+
+    /// Checks a message without processing it.
+    ///
+    /// # Errors
+    /// As [`Replica::step`].
+    pub fn validate(&self, message: &Message, unix_ms: u64) -> Result<(), InvalidMessage> {
+        let raft = &self.node.raft;
+        let state = validation::Receiver {
+            id: self.id,
+            term: raft.term,
+            max_term: validation::max_term(unix_ms),
+            is_term_saved: self.is_term_saved(),
+            role: raft.state,
+            leader: raft.leader_id,
+            last: raft.raft_log.last_index(),
+            floor: self.floor.index,
+            committed: self.committed_position(),
+        };
+        validation::validate(&message.0, &state)
+    }
+
+    /// Processes a valid message. While the log is stalled, ignores everything except proposals, because the sender
+    /// repeats other messages.
+    fn step_valid(&mut self, mut message: Message) {
+        if message.is_proposal() {
+            let from = message.from();
+            message.0.take_entries().into_iter().for_each(|entry| self.propose_for_another(from, entry));
+            return;
+        }
+        if self.is_stalled() || self.abstains_from(&message.0) {
+            return;
+        }
+        self.undo_stale_acknowledgement(&message.0);
+        if message.0.msg_type == MessageType::MsgHeartbeat {
+            // Below the floor, a heartbeat may commit entries that this member has lost. Its log may have older entries
+            // at those indexes, which must not be committed instead.
+            let log = &self.node.raft.raft_log;
+            let known = if self.log().last() < self.floor { log.committed } else { log.last_index() };
+            message.0.commit = message.0.commit.min(known);
+        }
+        // A sole voter becomes the leader as soon as it starts an election, and the library panics if its log is not
+        // saved by then. Ignore the request, because the election timeout starts an election soon.
+        let raft = &self.node.raft;
+        let is_saved = raft.raft_log.persisted == raft.raft_log.last_index();
+        if message.is_timeout_now() && raft.prs().is_singleton() && !is_saved {
+            return;
+        }
+        if message.0.msg_type == MessageType::MsgReadIndex {
+            // The library would start a round for each request, or forward it if another member leads. The sender
+            // repeats it if needed.
+            if self.is_leader()
+                && let Some(request) = message.0.take_entries().into_iter().next()
+            {
+                self.rounds.add(message.from(), request.data);
+            }
+            return;
+        }
+        let request = message.is_timeout_now().then(|| message.clone());
+        if let Err(error) = self.node.step(message.0) {
+            tracing::debug!(%error, "ignored a message");
+        }
+        let raft = &self.node.raft;
+        if request.is_some() && raft.state == StateRole::Follower && raft.raft_log.applied < raft.raft_log.committed {
+            // The library ignores this request until all changes are applied, and the sender doesn't repeat it.
+            self.postponed_campaign = request;
+        }
+    }
+
+    /// Confirms that the entries up to this one were applied to the store.
+    pub fn applied(&mut self, position: LogPosition) {
+        // A snapshot may have replaced entries that were being applied.
+        if position.index > self.node.raft.raft_log.applied {
+            self.node.advance_apply_to(position.index);
+        }
+        // Applied entries stay in memory only while a follower lacks them.
+        let replicated = self.node.raft.prs().iter().filter(|_| self.is_leader()).map(|(_, member)| member.matched);
+        let evictable = replicated.fold(position.index, u64::min);
+        let storage = self.node.mut_store();
+        storage.log.evict(evictable);
+        storage.applied = storage.applied.max(position);
+        if let Some(request) = self.postponed_campaign.take() {
+            self.step_valid(request);
+        }
+    }
+
+    /// Applies a committed membership change. Must be called for each one, before [`Replica::applied`]. A leader
+    /// without a vote steps down.
+    ///
+    /// # Errors
+    /// The change is not possible, such as removing the last voter.
+    pub fn apply_change(&mut self, change: Change) -> Result<Membership, ReplicaError> {
+        if self.node.snap().is_some() {
+            // The library already has the snapshot's members, which include this change, but the store doesn't.
+            let membership = self.membership().changed(change).map_err(|e| ReplicaError::Library(e.to_owned()))?;
+            self.node.mut_store().membership = membership.clone();
+            return Ok(membership);
+        }
+        let state = self.node.apply_conf_change(&change.to_raft()).map_err(library)?;
+        let membership = Membership::from_raft(&state);
+        self.node.mut_store().membership = membership.clone();
+        let leader = self.node.raft.leader_id;
+        if self.is_leader() && !membership.voters.contains(&self.id) {
+            self.resign();
+        } else if change.id() == leader && !membership.voters.contains(&leader) {
+            // The leader has lost its vote, so it has stepped down and can't pass proposals on. Defer proposals until
+            // one is known.
+            self.node.raft.leader_id = raft::INVALID_ID;
+        }
+        Ok(membership)
+    }
+
+    /// Gives up leadership. The library doesn't support a leader that is no longer a voter. Asks the
+    /// most up-to-date voter to start an election. Forwards proposals to it until a leader is known, since a removed
+    /// member isn't notified of the new leader.
+    fn resign(&mut self) {
+        let next = self.successor();
+        if let Some(id) = next {
+            self.node.raft.send_timeout_now(id);
+        }
+        let term = self.term();
+        self.node.raft.become_follower(term, next.unwrap_or(raft::INVALID_ID));
+    }
+
+    /// Returns the voter with the longest log, other than this member. Prefers recently active voters if several logs
+    /// are equally long.
+    fn successor(&self) -> Option<u64> {
+        let voters = &self.membership().voters;
+        let progress = self.node.raft.prs().iter().filter(|(id, _)| **id != self.id && voters.contains(id));
+        progress.map(|(id, progress)| (progress.matched, progress.recent_active, *id)).max().map(|(.., id)| id)
+    }
+
+    /// Writes the log and produces outputs until there are no more.
+    ///
+    /// # Errors
+    /// [`ReplicaError::Stalled`] without disk space or file descriptors: call this again later. Until it succeeds, the
+    /// member is inactive, and a leader has told another voter to take over. After any other error the member must
+    /// stop.
+    pub fn advance(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
+        let result = self.advance_all(outputs);
+        if matches!(result, Err(ReplicaError::Stalled(_))) {
+            self.step_down(outputs);
+        }
+        result
+    }
+
+    fn advance_all(&mut self, outputs: &mut impl Outputs) -> Result<(), ReplicaError> {
+        loop {
+            self.run_steps(outputs)?;
+            self.propose_deferred();
+            self.begin_round();
+            if !self.node.has_ready() {
+                return self.check_log();
+            }
+            self.queue_steps(outputs)?;
+        }
+    }
+
+    /// Returns true while the log waits for disk space or a file descriptor. Until [`Replica::advance`] succeeds again,
+    /// this member sends nothing and refuses its own proposals.
+    pub fn is_stalled(&self) -> bool {
+        !self.steps.is_empty()
+    }
+
+    /// Steps down as leader, and asks the most up-to-date voter to start an election immediately. The entries that this
+    /// member can't write were already sent to the others.
+    fn step_down(&mut self, outputs: &mut impl Outputs) {
+        if self.is_leader() && self.is_term_saved() && self.successor().is_some() {
+            self.resign();
+            // The library panics if a follower has queued messages when its `Ready` is finished.
+            send(outputs, std::mem::take(&mut self.node.raft.msgs));
+            self.update_status(outputs);
+        }
+    }
+
+    /// Returns the message that makes another voter start an election at once, for a leader that has failed
+    /// permanently.
+    pub fn timeout_now_message(&self) -> Option<Message> {
+        let to = self.successor().filter(|_| self.is_leader())?;
+        Some(Message(self.message(MessageType::MsgTimeoutNow, to)))
+    }
+
+    /// Returns an error if the library has failed to read an entry, because its state is unreliable afterwards.
+    fn check_log(&self) -> Result<(), ReplicaError> {
+        self.node.store().failure.borrow_mut().take().map_or(Ok(()), |error| Err(ReplicaError::Read(error)))
+    }
+
+    /// Starts the next read round if possible. Before a leader has committed an entry of its own term it doesn't know
+    /// the commit index, and the library would drop the round.
+    fn begin_round(&mut self) {
+        if self.rounds.is_due() && self.is_leader() && self.has_committed_in_term() {
+            self.node.read_index(self.rounds.begin());
+        }
+    }
+
+    /// Emits the result of a read round to all members that wait for it, including this one.
+    fn finish_read_round(&mut self, state: &ReadState, outputs: &mut impl Outputs) {
+        let mut responses = Vec::new();
+        if let Some(round) = self.own_round(&state.request_ctx) {
+            outputs.may_read(round, state.index);
+        }
+        for (member, context) in self.rounds.finish(&state.request_ctx) {
+            if member != self.id {
+                let mut response = self.message(MessageType::MsgReadIndexResp, member);
+                response.index = state.index;
+                response.entries.push(Entry { data: context, ..Entry::default() });
+                responses.push(response);
+            } else if let Some(round) = self.own_round(&context) {
+                outputs.may_read(round, state.index);
+            }
+        }
+        send(outputs, responses);
+    }
+
+    /// Creates a message of the current term, as the library would.
+    fn message(&self, msg_type: MessageType, to: u64) -> raft::eraftpb::Message {
+        raft::eraftpb::Message { msg_type, to, from: self.id, term: self.term(), ..Default::default() }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    fn is_term_saved(&self) -> bool {
+        self.log().hard_state().term == self.node.raft.term
+    }
+
+    fn hard_state(&self) -> HardState {
+        let state = self.node.raft.hard_state();
+        HardState { term: state.term, vote: state.vote, commit: state.commit }
+    }
+
+    fn update_status(&mut self, outputs: &mut impl Outputs) {
+        let raft = &self.node.raft;
+        let role = match raft.state {
+            StateRole::Leader => Role::Leader,
+            StateRole::Follower => Role::Follower,
+            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+        };
+        let leader = Some(raft.leader_id).filter(|id| *id != raft::INVALID_ID);
+        let status = RaftStatus { term: raft.term, leader, role };
+        if status != self.status {
+            self.status = status;
+            self.rounds.cancel();
+            self.draw_election_timeout();
+            outputs.status_changed(status);
+        }
+        self.keep_election_timeout();
+    }
+
+    /// Draws an election timeout from our own source, so that runs are reproducible. The library uses the system's
+    /// randomness.
+    fn draw_election_timeout(&mut self) {
+        let spread = (self.random)() % self.election_ticks.max(1) as u64;
+        self.election_timeout = self.election_ticks + spread as usize;
+        self.keep_election_timeout();
+    }
+
+    /// Restores our election timeout. The library draws a new one whenever the role changes, even briefly.
+    fn keep_election_timeout(&mut self) {
+        self.node.raft.set_randomized_election_timeout(self.election_timeout);
+    }
+
+    fn own_round(&self, context: &[u8]) -> Option<u64> {
+        let round = context.strip_prefix(&self.read_prefix[..])?;
+        Some(round.first_chunk().copied().map_or(0, u64::from_be_bytes))
+    }
+
+    /// Transfers leadership to another voter, if this member is the leader. The voter is asked to start an election
+    /// once it has all entries. Until then, for at most an election timeout, proposals of this member are refused, and
+    /// forwarded ones are deferred.
+    pub fn transfer_leader(&mut self, to: u64) {
+        // Otherwise the library forwards the request, and panics if it reaches a member that is no longer the leader.
+        if self.is_leader() && !self.is_stalled() {
+            self.node.transfer_leader(to);
+        }
+    }
+
+    /// Cancels a leadership transfer that is not complete yet.
+    pub fn cancel_transfer(&mut self) {
+        self.node.raft.abort_leader_transfer();
+    }
+
+    /// Returns whether a leadership transfer is in progress.
+    pub fn is_transferring_leadership(&self) -> bool {
+        self.node.raft.lead_transferee.is_some()
+    }
+
+    /// Reports that a message to this member could not be delivered.
+    pub fn unreachable(&mut self, id: u64) {
+        self.node.report_unreachable(id);
+    }
+
+    /// Reports whether a snapshot for this member was delivered.
+    pub fn snapshot_sent(&mut self, id: u64, delivered: bool) {
+        let status = if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
+        self.node.report_snapshot(id, status);
+    }
+
+    /// Removes log entries up to this one. They must be durable in the store, and no other member should need them.
+    /// Does nothing if the disk is completely full.
+    ///
+    /// # Errors
+    /// The log has failed.
+    pub fn purge(&mut self, through: u64) -> Result<(), ReplicaError> {
+        match self.node.mut_store().log.purge(through) {
+            Err(LogError::Exhausted(_)) => Ok(()),
+            purged => Ok(purged?),
+        }
+    }
+
+    /// Prepares the log's files for later entries. Call this repeatedly while there is nothing else to do, until it
+    /// returns false. Each call takes some milliseconds.
+    ///
+    /// # Errors
+    /// The log has failed. A lack of disk space is ignored.
+    pub fn prepare_log(&mut self) -> Result<bool, ReplicaError> {
+        match self.node.mut_store().log.prepare() {
+            Err(LogError::Exhausted(_)) => Ok(false),
+            prepared => Ok(prepared?),
+        }
+    }
+
+    /// Makes the log and its end marker durable, before a clean stop.
+    ///
+    /// # Errors
+    /// The log has failed.
+    pub fn sync_log(&mut self) -> Result<(), ReplicaError> {
+        Ok(self.node.mut_store().log.sync_all()?)
+    }
+
+    /// Id of this member.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the known term, leader and role.
+    pub fn status(&self) -> RaftStatus {
+        self.status
+    }
+
+    /// The newest known term. Unlike [`Replica::status`], this doesn't wait for [`Replica::advance`].
+    pub fn term(&self) -> u64 {
+        self.node.raft.term
+    }
+
+    /// Index of the last entry known to be committed.
+    pub fn committed(&self) -> u64 {
+        self.node.raft.raft_log.committed
+    }
+
+    /// Position of the last entry known to be committed.
+    pub fn committed_position(&self) -> LogPosition {
+        let index = self.committed();
+        LogPosition { term: self.node.raft.raft_log.term(index).unwrap_or_default(), index }
+    }
+
+    /// Returns whether this leader has committed an entry of its own term. Only then does it know the commit index.
+    pub fn has_committed_in_term(&self) -> bool {
+        self.node.raft.commit_to_current_term()
+    }
+
+    /// The log.
+    pub fn log(&self) -> &Log {
+        &self.node.store().log
+    }
+
+    /// The membership after the last applied change.
+    pub fn membership(&self) -> &Membership {
+        &self.node.store().membership
+    }
+
+    /// Progress of the other members; empty if this member is not the leader.
+    pub fn followers(&self) -> Vec<Follower> {
+        if !self.is_leader() {
+            return Vec::new();
+        }
+        let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.id);
+        let mut others: Vec<_> = others
+            .map(|(id, progress)| Follower {
+                id: *id,
+                matched: progress.matched,
+                recent: progress.recent_active,
+                needs_snapshot: progress.state == raft::ProgressState::Snapshot,
+            })
+            .collect();
+        others.sort_by_key(|other| other.id);
+        others
+    }
+}
+
+fn send(outputs: &mut impl Outputs, messages: Vec<raft::eraftpb::Message>) {
+    if !messages.is_empty() {
+        outputs.send(join_proposals(messages).into_iter().map(Message).collect());
+    }
+}
+
+fn committed(entry: Entry) -> Result<Committed, ReplicaError> {
+    let entry = storage::from_raft(&entry);
+    Ok(Committed { position: entry.position, context: entry.context.clone(), payload: Payload::of(entry)? })
+}
+
+fn library(error: raft::Error) -> ReplicaError {
+    ReplicaError::Library(error.to_string())
+}

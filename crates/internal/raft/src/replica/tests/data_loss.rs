@@ -1,0 +1,78 @@
+//! Members that have lost their data.
+
+use super::*;
+
+/// Returns three members, of which the third has lost its data and has not received anything since.
+fn with_an_empty_member() -> (Cluster, LogPosition) {
+    let mut cluster = Cluster::with_leader(3);
+    cluster.remove(&3);
+    let floor = cluster[1].replica.propose_floor(3).unwrap();
+    assert!(!cluster[1].replica.has_committed(floor));
+    cluster.deliver_all();
+    assert!(cluster[1].replica.has_committed(floor));
+    cluster
+        .insert(3, Member::with(Options { floor, ..Options::new(3, LogPosition::default(), Membership::default()) }));
+    (cluster, floor)
+}
+
+#[test]
+fn a_member_votes_only_for_logs_that_reach_its_floor() {
+    let (mut cluster, floor) = with_an_empty_member();
+    assert_eq!(cluster[3].replica.log().hard_state().term, floor.term);
+    let third = &mut cluster[3];
+    for (index, responses) in [(floor.index - 1, 0), (floor.index, 1)] {
+        let mut request = message(MessageType::MsgRequestVote, 2, 3, floor.term + 1, index);
+        request.0.log_term = floor.term;
+        third.step(request);
+        third.advance();
+        assert_eq!(third.outputs.sent.len(), responses);
+    }
+}
+
+#[test]
+fn logs_from_two_leaders_of_one_term_contradict_each_other() {
+    let log_with = |data: &[&'static str]| {
+        let mut cluster = Cluster::with_leader(3);
+        for data in data {
+            cluster[1].replica.propose(Bytes::new(), Bytes::from(*data)).unwrap();
+        }
+        cluster.deliver_all();
+        cluster.remove(&2).unwrap().replica
+    };
+    let longer = log_with(&["a", "b"]);
+    assert!(!longer.contradicts(&log_with(&["a"]).summary()));
+    assert!(longer.contradicts(&log_with(&["x"]).summary()));
+}
+
+#[test]
+fn a_member_without_the_required_log_does_not_campaign() {
+    let mut cluster = Cluster::with_leader(3);
+    let second = &mut cluster[2];
+    second.replica.set_required_log(LogPosition { term: 9, index: 9 });
+    second.step(message(MessageType::MsgTimeoutNow, 1, 2, second.replica.term(), 0));
+    (0..100).for_each(|_| second.replica.tick());
+    second.advance();
+    assert!(second.outputs.sent.is_empty());
+    second.replica.set_required_log(LogPosition::default());
+    second.replica.tick();
+    second.advance();
+    assert_eq!(second.role(), Role::Candidate);
+}
+
+#[test]
+fn a_late_acknowledgement_does_not_prevent_the_repair() {
+    let (mut cluster, floor) = with_an_empty_member();
+    let late = message(MessageType::MsgAppendResponse, 3, 1, floor.term, floor.index - 1);
+    cluster[1].step(late);
+    (0..4).for_each(|_| cluster.deliver_heartbeat(1));
+    assert!(cluster[3].replica.can_campaign());
+}
+
+#[test]
+fn no_floor_is_committed_without_a_majority_of_the_others() {
+    let mut cluster = Cluster::with_leader(3);
+    cluster.retain(|id, _| *id == 1);
+    let floor = cluster[1].replica.propose_floor(3).unwrap();
+    cluster.deliver_all();
+    assert!(!cluster[1].replica.has_committed(floor));
+}

@@ -1,0 +1,16 @@
+//! What the methods of all services receive and return.
+
+pub(super) use stentor_kv_watch::caller;
+use stentor_state::Caller;
+use tonic::{Request, Response, Status};
+
+/// Result of a call.
+pub(super) type Reply<T> = Result<Response<T>, Status>;
+
+/// Responses of a streaming call.
+pub(super) type Replies<T> = futures::stream::BoxStream<'static, Result<T, Status>>;
+
+/// Splits a request into its caller and its message.
+pub(super) fn split<T>(request: Request<T>) -> (Caller, T) {
+    (caller(request.extensions()), request.into_inner())
+}

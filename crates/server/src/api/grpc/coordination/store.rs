@@ -1,0 +1,304 @@
+//! The operations on the store that locks and elections consist of, on behalf of one caller.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use stentor_kv_watch::{ClientAuthority, StreamLabel};
+use stentor_mvcc::{LeaseId, check};
+use stentor_node::{Consistency, FairThreads, Growth, Leases, LocalState, Node, ProposeError, Reads, Workers, Writes};
+use stentor_proto::bug;
+use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use stentor_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::response_op::Response;
+use stentor_proto::etcdserverpb::watch_create_request::FilterType;
+use stentor_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, WatchCreateRequest,
+};
+use stentor_proto::mvccpb::{Event, KeyValue};
+use stentor_proto::storagepb::log_entry::Op;
+use stentor_proto::{EtcdError, KeyInterval, Revision};
+use stentor_state::{ApplyResponse, Caller, View, auth};
+use stentor_watch::engine::{Hub, StreamOptions, WatchStream};
+use tokio::time::sleep;
+
+use super::Error;
+
+/// Delay before an operation is tried again.
+pub(super) const RETRY: Duration = Duration::from_millis(100);
+
+/// Maximum number of keys in a queue that is searched on the async thread.
+const SHORT_QUEUE: u64 = 512;
+
+/// The store, as one caller uses it. Locks and elections access it only through this type, which checks permissions.
+#[derive(Clone)]
+pub(super) struct Store {
+    local: Arc<LocalState>,
+    reads: Arc<Reads>,
+    writes: Arc<Writes>,
+    leases: Arc<Leases>,
+    hub: Arc<Hub>,
+    /// Shares the thread that searches long queues.
+    searches: FairThreads,
+    caller: Caller,
+}
+
+impl Store {
+    pub(super) fn new(node: &Node, hub: Arc<Hub>) -> Store {
+        Store {
+            local: node.local.clone(),
+            reads: node.reads.clone(),
+            writes: node.writes.clone(),
+            leases: node.leases.clone(),
+            hub,
+            searches: FairThreads::new(1),
+            caller: Caller::Anonymous,
+        }
+    }
+
+    /// Returns the same store on behalf of another caller.
+    pub(super) fn on_behalf_of(&self, caller: Caller) -> Store {
+        Store { caller, ..self.clone() }
+    }
+
+    pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        Some(self.local.header(revision))
+    }
+
+    /// Reads the keys of a range as this member has them, which may lag behind the cluster.
+    pub(super) fn applied(&self, range: &KeyInterval) -> Result<Keys, Error> {
+        self.permitted(self.local.view(), range)
+    }
+
+    /// Reads the keys of a range, with all writes that were acknowledged before this call.
+    pub(super) async fn read(&self, range: &KeyInterval) -> Result<Keys, Error> {
+        self.permitted(self.reads.read(Consistency::Linearizable).await?, range)
+    }
+
+    fn permitted(&self, view: View, range: &KeyInterval) -> Result<Keys, Error> {
+        // Reading a range needs the same permission as watching it.
+        view.authorize(&self.caller, &auth::Request::Watch(range))?;
+        Ok(Keys { view, range: range.clone() })
+    }
+
+    /// Like [`Store::read`], but waits until there is a leader, however long that takes.
+    pub(super) async fn read_with_retries(&self, range: &KeyInterval) -> Result<Keys, Error> {
+        loop {
+            match self.read(range).await {
+                Err(error) if error.is_transient() => sleep(RETRY).await,
+                read => return read,
+            }
+        }
+    }
+
+    /// Searches keys, on another thread if they are many. Any prefix can be named as a queue.
+    pub(super) async fn search<T: Send + 'static>(
+        &self,
+        keys: Keys,
+        search: impl FnOnce(&Keys) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        if keys.view.count(&keys.range) <= SHORT_QUEUE {
+            return Ok(search(&keys));
+        }
+        Ok(self.searches.run(self.local.environment.workers, move || search(&keys)).await?)
+    }
+
+    /// Returns the time after which a write normally fails.
+    pub(super) fn time_limit(&self) -> Duration {
+        self.local.settings.time_limit()
+    }
+
+    /// Executes an operation, unless there is a condition that doesn't hold.
+    pub(super) async fn write(&self, condition: Option<Compare>, operation: RequestOp) -> Result<Outcome, Error> {
+        let txn = TxnRequest { compare: Vec::from_iter(condition), success: vec![operation], failure: Vec::new() };
+        self.txn(txn, self.time_limit()).await
+    }
+
+    /// Executes a transaction within a time limit.
+    pub(super) async fn txn(&self, txn: TxnRequest, limit: Duration) -> Result<Outcome, Error> {
+        // The queue of a learner would end with the first read.
+        if self.local.is_learner() {
+            return Err(EtcdError::NotSupportedForLearner.into());
+        }
+        check::txn(&txn, self.local.settings.max_txn_ops)?;
+        self.writes.check_space(Growth::Txn(&txn)).await?;
+        let response = match self.writes.write_within(limit, &self.caller, Op::Txn(txn)).await? {
+            ApplyResponse::Txn(response) => response.read()?,
+            response => {
+                bug!("unexpected response to a transaction: {response:?}");
+                return Err(ProposeError::Internal.into());
+            }
+        };
+        let pair = response.responses.into_iter().find_map(|operation| match operation.response {
+            Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
+            _ => None,
+        });
+        let revision = stored_revision(response.header.map(|header| header.revision))?;
+        Ok(Outcome { succeeded: response.succeeded, revision, pair })
+    }
+
+    /// Grants a lease and returns its id.
+    pub(super) async fn grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+        Ok(self.leases.grant(&self.caller, 0, ttl.as_secs() as i64).await?.id)
+    }
+
+    /// Renews a lease. Returns whether it exists.
+    pub(super) async fn renew(&self, lease: LeaseId) -> Result<bool, Error> {
+        Ok(self.leases.renew(&[lease.get()]).await? != [0])
+    }
+
+    /// Revokes a lease and deletes its keys.
+    pub(super) async fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
+        match self.leases.revoke(&self.caller, lease.get()).await {
+            Ok(_) | Err(ProposeError::Etcd(EtcdError::LeaseNotFound)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Watches the changes after a revision, in order, of all keys in `ranges`. Skips changes of the kind `without`.
+    pub(super) fn changes(&self, ranges: &[&KeyInterval], after: Revision, without: Option<FilterType>) -> Changes {
+        let label = StreamLabel {
+            opened_unix_ms: (self.local.environment.wall_unix_ms)(),
+            user_agent: "Lock or Election call".to_owned(),
+            ..StreamLabel::default()
+        };
+        let authority = Arc::new(ClientAuthority::new(self.local.clone(), self.caller.clone()));
+        let options = StreamOptions { label: Some(label.text()), authority, ..StreamOptions::default() };
+        let mut stream = WatchStream::open(&self.hub, options);
+        for range in ranges {
+            let (key, range_end) = range.to_wire();
+            let filters = without.map(Into::into).into_iter().collect();
+            let start_revision = after.next().get();
+            stream.create(WatchCreateRequest { key, range_end, start_revision, filters, ..Default::default() });
+        }
+        Changes { stream, workers: self.local.environment.workers }
+    }
+}
+
+/// Converts a revision in a response of the store, which is always present and valid.
+pub(super) fn stored_revision(revision: Option<i64>) -> Result<Revision, Error> {
+    revision.and_then(Revision::new).ok_or_else(|| {
+        bug!("the store has responded with revision {revision:?}");
+        ProposeError::Internal.into()
+    })
+}
+
+/// The result of a transaction.
+pub(super) struct Outcome {
+    pub(super) succeeded: bool,
+    /// Revision of the store after the transaction.
+    pub(super) revision: Revision,
+    /// The first pair that was read.
+    pub(super) pair: Option<KeyValue>,
+}
+
+/// The keys of a range at one revision. Compaction keeps them while this exists, so it shouldn't be held while waiting.
+pub(super) struct Keys {
+    view: View,
+    range: KeyInterval,
+}
+
+impl Keys {
+    pub(super) fn revision(&self) -> Revision {
+        self.view.revision()
+    }
+
+    /// Iterates over all keys, with the revisions that created them.
+    pub(super) fn iter(&self) -> impl Iterator<Item = Result<(&[u8], Revision), Error>> {
+        self.view.index().range(&self.range, self.view.revision()).map(|(key, found)| {
+            let Some(newest) = found.newest else {
+                // Skipping the key could give a lock to two callers.
+                bug!("a key at the newest revision has no newest version");
+                return Err(ProposeError::Internal.into());
+            };
+            Ok((key, newest.create))
+        })
+    }
+
+    /// Returns the revision that created a key, if it exists.
+    pub(super) fn created(&self, key: &[u8]) -> Option<Revision> {
+        let found = self.view.index().get(key, self.view.revision()).filter(|_| self.range.contains(key));
+        Some(found?.newest?.create)
+    }
+
+    /// Returns the oldest key as of a revision.
+    ///
+    /// # Errors
+    /// Returns [`EtcdError::Compacted`] if the revision is compacted.
+    pub(super) fn oldest_at(&self, revision: Revision) -> Result<Option<KeyValue>, stentor_mvcc::Error> {
+        let (key, range_end) = self.range.to_wire();
+        let request = RangeRequest {
+            key,
+            range_end,
+            revision: revision.get(),
+            limit: 1,
+            sort_target: SortTarget::Create.into(),
+            sort_order: SortOrder::Ascend.into(),
+            ..RangeRequest::default()
+        };
+        Ok(self.view.range(&request)?.kvs.into_iter().next())
+    }
+}
+
+/// Changes of keys.
+pub(super) struct Changes {
+    stream: WatchStream,
+    workers: Workers,
+}
+
+impl Changes {
+    /// Waits for the next changes. Returns `None` if some may be missing, for example because of a compaction. The
+    /// caller then has to read the keys again.
+    pub(super) async fn next(&mut self) -> Option<Vec<Event>> {
+        let workers = self.workers;
+        loop {
+            let response = self.stream.response(|read| workers.blocking(move || read.run())).await;
+            match response {
+                Some(response) if !response.canceled && response.events.is_empty() => {}
+                Some(response) if !response.canceled => return Some(response.events),
+                _ => {
+                    // Limits the rate if the caller watches again in vain.
+                    sleep(RETRY).await;
+                    return None;
+                }
+            }
+        }
+    }
+}
+
+/// Returns the condition that a key was created at a revision. Revision 0 means that it doesn't exist.
+pub(super) fn created_at(key: &Bytes, revision: Revision) -> Compare {
+    let target_union = Some(TargetUnion::CreateRevision(revision.get()));
+    Compare { key: key.clone(), target: CompareTarget::Create.into(), target_union, ..Compare::default() }
+}
+
+/// Returns the condition that a key was last modified at a revision.
+pub(super) fn modified_at(key: &Bytes, revision: Revision) -> Compare {
+    let target_union = Some(TargetUnion::ModRevision(revision.get()));
+    Compare { key: key.clone(), target: CompareTarget::Mod.into(), target_union, ..Compare::default() }
+}
+
+/// Returns an operation that puts a key with a lease. Without one, the key keeps its lease.
+pub(super) fn put(key: &Bytes, value: Bytes, lease: Option<LeaseId>) -> RequestOp {
+    let request = PutRequest {
+        key: key.clone(),
+        value,
+        lease: lease.map_or(0, LeaseId::get),
+        ignore_lease: lease.is_none(),
+        ..PutRequest::default()
+    };
+    RequestOp { request: Some(Request::RequestPut(request)) }
+}
+
+/// Returns an operation that reads a key without its value.
+pub(super) fn get(key: &Bytes) -> RequestOp {
+    let request = RangeRequest { key: key.clone(), keys_only: true, ..RangeRequest::default() };
+    RequestOp { request: Some(Request::RequestRange(request)) }
+}
+
+/// Returns an operation that deletes a key.
+pub(super) fn delete(key: Bytes) -> RequestOp {
+    let request = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+    RequestOp { request: Some(Request::RequestDeleteRange(request)) }
+}

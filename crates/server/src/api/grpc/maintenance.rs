@@ -1,0 +1,193 @@
+//! Maintenance service: status, hashes, alarms, snapshots and defragmentation.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use async_stream::try_stream;
+use bytes::Bytes;
+use stentor_node::{Consistency, Leadership, LocalState, Maintenance, Reads, Writes, store_status};
+use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
+use stentor_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use stentor_proto::etcdserverpb::maintenance_server;
+use stentor_proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo, DowngradeRequest,
+    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
+    SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
+};
+use stentor_proto::{EtcdError, Revision};
+use stentor_transport::{MemoryAccount, STALL_TIME};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Request, Response, Status};
+use tracing::{info, warn};
+
+use super::call::{Replies, Reply, split};
+use crate::version;
+
+/// gRPC service `Maintenance`.
+pub(crate) struct MaintenanceService {
+    pub(crate) local: Arc<LocalState>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) maintenance: Arc<Maintenance>,
+    /// Time at which a whole snapshot was last sent.
+    pub(crate) snapshot_sent_unix_ms: Arc<AtomicU64>,
+}
+
+/// Size of the messages in which a snapshot is sent, as in etcd. Each relay on the way buffers some for a stalled
+/// client.
+const SEND_BYTES: usize = 32 << 10;
+
+/// Size of the chunks in which a snapshot is read. Reading each one involves another thread.
+const READ_BYTES: usize = 512 << 10;
+
+fn part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
+    let version = version::ETCD_VERSION.to_owned();
+    SnapshotResponse { header: None, remaining_bytes, blob, version }
+}
+
+/// Formats an alarm for the response of Status.
+fn alarm_text(alarm: &AlarmMember) -> String {
+    format!("memberID:{} alarm:{}", alarm.member_id, alarm.alarm().as_str_name())
+}
+
+#[tonic::async_trait]
+impl maintenance_server::Maintenance for MaintenanceService {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
+        let (caller, request) = split(request);
+        let (alarms, revision) = if request.action() == AlarmAction::Get {
+            let view = self.reads.read(Consistency::Linearizable).await?;
+            (view.alarms(&request), view.revision())
+        } else {
+            let alarms = self.writes.change_alarms(&caller, request).await?;
+            (alarms, self.local.view().revision())
+        };
+        let alarms = alarms.into_iter().map(AlarmMember::from).collect();
+        Ok(Response::new(AlarmResponse { header: Some(self.local.header(revision)), alarms }))
+    }
+
+    async fn status(&self, _: Request<StatusRequest>) -> Reply<StatusResponse> {
+        let view = self.local.view();
+        // Bytes that count towards the quota. All of them are in use, since defragmentation would free none. Never 0,
+        // because etcdctl divides by it.
+        let used_bytes = view.used_bytes().max(1) as i64;
+        let mut errors: Vec<_> = view.all_alarms().map(|alarm| alarm_text(&alarm.into())).collect();
+        let leader = self.leadership.leader();
+        if leader.is_none() {
+            errors.push(EtcdError::NoLeader.to_string());
+        }
+        errors.extend(self.leadership.database_error().map(|error| error.kind.to_string()));
+        errors.extend(self.local.source_error().map(str::to_owned));
+        Ok(Response::new(StatusResponse {
+            header: Some(self.local.header(view.revision())),
+            version: version::ETCD_VERSION.to_owned(),
+            db_size: used_bytes,
+            leader: leader.unwrap_or(0),
+            raft_index: self.leadership.committed_index(),
+            raft_term: self.leadership.term(),
+            raft_applied_index: view.applied().index,
+            errors,
+            db_size_in_use: used_bytes,
+            is_learner: self.local.is_learner(),
+            storage_version: version::STORAGE_VERSION.to_owned(),
+            db_size_quota: self.writes.quota_bytes() as i64,
+            downgrade_info: Some(DowngradeInfo::default()),
+        }))
+    }
+
+    async fn hash(&self, _: Request<HashRequest>) -> Reply<HashResponse> {
+        let (revision, hash) = self.maintenance.hash_engine().await.map_err(store_status)?;
+        Ok(Response::new(HashResponse { header: Some(self.local.header(revision)), hash }))
+    }
+
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Reply<HashKvResponse> {
+        let hash = self.maintenance.hash_kv(request.into_inner().revision).await.map_err(store_status)?;
+        Ok(Response::new(HashKvResponse {
+            // This is the hashed revision rather than a newer one, since clients compare members by it.
+            header: Some(self.local.header(hash.revision)),
+            hash: hash.hash,
+            compact_revision: hash.compacted.map_or(-1, Revision::get),
+            hash_revision: hash.revision.get(),
+        }))
+    }
+
+    type SnapshotStream = Replies<SnapshotResponse>;
+
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
+        let mut charge = request.extensions().get::<MemoryAccount>().cloned().unwrap_or_default().for_response();
+        let mut snapshot = self.maintenance.snapshot(version::STENTOR_VERSION).await.map_err(store_status)?;
+        info!(estimated_bytes = snapshot.remaining_bytes(), "sending a snapshot");
+        // Has room for a whole chunk, so that reading the next one overlaps with sending.
+        let (parts, mut taken) = mpsc::channel(READ_BYTES / SEND_BYTES);
+        let reading = async move {
+            let sent = async {
+                loop {
+                    let (rest, chunk) = snapshot.next_chunk(READ_BYTES).await.map_err(store_status)?;
+                    snapshot = rest;
+                    let Some(mut chunk) = chunk else { break };
+                    // Earlier chunks may still be in the channel.
+                    charge.set(charge.bytes().max(2 * chunk.len() + snapshot.buffered_bytes()));
+                    while !chunk.is_empty() {
+                        let blob = chunk.split_to(chunk.len().min(SEND_BYTES));
+                        send_part(&parts, part(blob, snapshot.remaining_bytes() + chunk.len() as u64)).await?;
+                    }
+                }
+                snapshot.sent();
+                Ok::<_, Status>(())
+            };
+            let sent = sent.await;
+            // The last chunk stays in the channel until the stream takes it or ends.
+            (sent, charge)
+        };
+        // Snapshots are read in a separate task, so that a client that reads nothing doesn't hold the snapshot, which
+        // would delay compaction. The task ends with the stream.
+        let reading = AbortOnDropHandle::new(tokio::spawn(reading));
+        let sent_unix_ms = self.snapshot_sent_unix_ms.clone();
+        let now_unix_ms = self.local.environment.wall_unix_ms.clone();
+        let chunks = try_stream! {
+            while let Some(part) = taken.recv().await {
+                yield part;
+            }
+            reading.await.map_err(|error| Status::internal(error.to_string()))?.0?;
+            sent_unix_ms.store(now_unix_ms(), Ordering::Relaxed);
+        };
+        Ok(Response::new(Box::pin(chunks)))
+    }
+
+    async fn defragment(&self, _: Request<DefragmentRequest>) -> Reply<DefragmentResponse> {
+        self.maintenance.defragment().await.map_err(store_status)?;
+        Ok(Response::new(DefragmentResponse::default()))
+    }
+
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Reply<MoveLeaderResponse> {
+        self.leadership.move_leader(request.into_inner().target_id).await?;
+        Ok(Response::new(MoveLeaderResponse { header: Some(self.local.header_without_revision()) }))
+    }
+
+    /// Refuses every version: no earlier release can read the data of this one.
+    async fn downgrade(&self, request: Request<DowngradeRequest>) -> Reply<DowngradeResponse> {
+        let request = request.into_inner();
+        if request.action() == DowngradeAction::Cancel {
+            let header = Some(self.local.current_header());
+            return Ok(Response::new(DowngradeResponse { header, version: version::CLUSTER_VERSION.to_owned() }));
+        }
+        let numbers: Result<Vec<u32>, _> = request.version.split('.').map(str::parse).collect();
+        let is_version = numbers.is_ok_and(|numbers| matches!(numbers.len(), 2 | 3));
+        let error =
+            if is_version { EtcdError::InvalidDowngradeTargetVersion } else { EtcdError::WrongDowngradeVersionFormat };
+        Err(error.into())
+    }
+}
+
+/// Waits until the client takes the message, up to a time limit.
+async fn send_part(parts: &mpsc::Sender<SnapshotResponse>, part: SnapshotResponse) -> Result<(), Status> {
+    let gone = |_| Status::cancelled("the client is gone");
+    let place = timeout(STALL_TIME, parts.reserve()).await.map_err(|_| {
+        warn!("aborted a snapshot, because its client stopped reading and this blocks compaction");
+        Status::resource_exhausted("stentor: the snapshot was aborted, because the client stopped reading it")
+    })?;
+    place.map_err(gone)?.send(part);
+    Ok(())
+}

@@ -1,0 +1,121 @@
+//! Interface through which the health endpoints query the server.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use stentor_node::{Consistency, Integrity, Node};
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::RangeRequest;
+use stentor_state::AlarmKind;
+use stentor_watch::engine::Hub;
+
+use crate::ops::metrics::Metrics;
+
+/// Time without writes after which /livez fails, so that a supervisor restarts the member.
+const UNABLE_TO_WRITE_TIME: Duration = Duration::from_secs(60);
+
+/// The state of the server that the health endpoints need.
+#[tonic::async_trait]
+pub(crate) trait Probe: Send + Sync + 'static {
+    /// Checks whether the process itself works: it has started, its workers run, and it can write or could a short
+    /// while ago. This must not depend on quorum, alarms or slow reads.
+    ///
+    /// # Errors
+    /// Returns a description of what has stopped working.
+    fn alive(&self) -> Result<(), String>;
+
+    /// Returns the active alarms.
+    fn alarms(&self) -> Vec<AlarmKind>;
+
+    /// Returns whether a leader is known.
+    fn has_leader(&self) -> bool;
+
+    /// Returns whether this member is a learner.
+    fn is_learner(&self) -> bool;
+
+    /// Reads the state of this member. The error describes the failure in a few words.
+    async fn read(&self, consistency: Consistency) -> Result<(), String>;
+
+    /// Updates the gauges that are measured on demand. Called before /metrics is served.
+    fn measure(&self) {}
+}
+
+/// The probe of a running member.
+pub(crate) struct MemberProbe {
+    pub(crate) node: Arc<Node>,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) metrics: Metrics,
+    pub(crate) is_stopping: AtomicBool,
+    /// If true, /livez doesn't fail when the member can't write.
+    pub(crate) stays_read_only: bool,
+}
+
+impl MemberProbe {
+    /// Fails if the other members contradict this one.
+    fn check_agreement(&self) -> Result<(), String> {
+        if self.node.integrity.is_disputed() {
+            return Err(Integrity::DISPUTE.1.to_owned());
+        }
+        let is_current = self.node.leadership.watch().has_current_lineage();
+        if is_current { Ok(()) } else { Err("the member doesn't share a lineage with its cluster".to_owned()) }
+    }
+}
+
+#[tonic::async_trait]
+impl Probe for MemberProbe {
+    fn alive(&self) -> Result<(), String> {
+        // This must not depend on other members: restarting a member for lack of a majority would make the outage
+        // worse.
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return Err("stopping".to_owned());
+        }
+        let is_given_up = self.node.writes.unable_to_write_for().is_some_and(|time| time >= UNABLE_TO_WRITE_TIME);
+        match self.node.writes.blocker().filter(|_| is_given_up && !self.stays_read_only) {
+            Some(cause) => Err(cause.to_string()),
+            None => Ok(()),
+        }
+    }
+
+    fn alarms(&self) -> Vec<AlarmKind> {
+        self.node.view().all_alarms().map(|alarm| alarm.kind).collect()
+    }
+
+    fn has_leader(&self) -> bool {
+        self.node.leadership.leader().is_some() && self.node.local.source_error().is_none()
+    }
+
+    fn is_learner(&self) -> bool {
+        self.node.local.is_learner()
+    }
+
+    async fn read(&self, consistency: Consistency) -> Result<(), String> {
+        self.check_agreement()?;
+        if consistency == Consistency::Linearizable {
+            // Clients should use another member if this one can't write, even if it can still read.
+            if let Some(cause) = self.node.writes.blocker() {
+                return Err(cause.to_string());
+            }
+            if let Some(error) = self.node.leadership.database_error() {
+                // Anybody may ask, so the cause is only in the log.
+                return Err(error.kind.to_string());
+            }
+            if self.node.local.source_error().is_some() {
+                return Err(EtcdError::NoLeader.to_string());
+            }
+        }
+        let view = self.node.reads.read(consistency).await.map_err(|e| e.to_string())?;
+        // The key normally doesn't exist. Only the read itself must succeed.
+        let request = RangeRequest { key: "health".into(), limit: 1, ..RangeRequest::default() };
+        view.range(&request).map(drop).map_err(|e| e.to_string())
+    }
+
+    fn measure(&self) {
+        self.node.measure();
+        let watch = self.hub.gauges();
+        self.metrics.set_watchers(&watch);
+        self.metrics.measure_memory(&self.node, &watch);
+        self.metrics.count_watching(&self.hub);
+        self.metrics.watch.delete_summary_bytes.set(self.node.view().delete_summary_bytes() as i64);
+    }
+}

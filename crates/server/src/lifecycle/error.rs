@@ -1,0 +1,198 @@
+//! Reasons why a server can't start or continue.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use stentor_mvcc::engine::EngineError;
+use stentor_node::journal::JournalError;
+use stentor_node::{Damage, Halt, InitialCheckError, JoinError, StartError};
+use stentor_relay::CopyError;
+
+use super::tls::TlsError;
+use crate::config::ConfigError;
+#[cfg(feature = "rocksdb")]
+use crate::data_dir::DataDirError;
+use crate::os::fd_limit;
+
+/// Reason why a [`Server`](crate::Server) could not start or has stopped. The message says what to do, in terms of the
+/// flags of the program `stentor`.
+#[derive(Clone, thiserror::Error)]
+#[error(transparent)]
+pub struct Error(pub(crate) Arc<Failure>);
+
+/// The kind of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// A setting or a certificate is invalid, or needs a feature of this crate that is disabled. This includes a data
+    /// directory of etcd or of `stentor-watch`, and a database that refuses the member.
+    Settings,
+    /// Another server uses an address or the data directory.
+    InUse,
+    /// The cluster doesn't admit this member with its settings, or none of its members responds.
+    Join,
+    /// The member was removed from its cluster.
+    Removed,
+    /// The data is damaged, and the cluster can't replace it, or the journal has lost data. Starting again doesn't
+    /// help. Don't delete the directory.
+    Damaged,
+    /// Anything else, such as a failed disk. Starting again may help.
+    Other,
+}
+
+impl Error {
+    /// Returns the kind of this error.
+    pub fn kind(&self) -> ErrorKind {
+        match &*self.0 {
+            failure if failure.is_damage() || failure.is_loss() => ErrorKind::Damaged,
+            Failure::Unrepaired { .. } | Failure::Check(InitialCheckError::Differs { .. }) => ErrorKind::Damaged,
+            Failure::Config(_) | Failure::Tls(_) | Failure::Source(_) | Failure::IsCopy => ErrorKind::Settings,
+            Failure::Io(error) if error.kind() == io::ErrorKind::AddrInUse => ErrorKind::InUse,
+            #[cfg(feature = "rocksdb")]
+            Failure::DataDir(DataDirError::InUse { .. }) => ErrorKind::InUse,
+            #[cfg(feature = "rocksdb")]
+            Failure::DataDir(
+                DataDirError::OfStore { .. }
+                | DataDirError::OfEtcd { .. }
+                | DataDirError::OfJournal { .. }
+                | DataDirError::OfRaft { .. }
+                | DataDirError::OfRelay { .. }
+                | DataDirError::RestoreIntoJournal { .. },
+            ) => ErrorKind::Settings,
+            failure if matches!(failure.of_journal(), Some(JournalError::Database(_))) => ErrorKind::Settings,
+            Failure::Join(_) => ErrorKind::Join,
+            Failure::Removed => ErrorKind::Removed,
+            _ => ErrorKind::Other,
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Error {
+        Error(Arc::new(failure))
+    }
+}
+
+/// Shows the message, since this is what `main` and `unwrap` print.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {self}", self.kind())
+    }
+}
+
+/// The cause of an [`Error`].
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// An address can't be bound, or a file or a thread can't be created.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[cfg(feature = "rocksdb")]
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// A disk in memory can't be opened.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(transparent)]
+    Member(#[from] StartError),
+    #[error(transparent)]
+    Check(#[from] InitialCheckError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Descriptors(#[from] fd_limit::TooFew),
+    #[error("can't connect to --source: {0:#}")]
+    Source(stentor_client::Error),
+    #[error(transparent)]
+    Copy(#[from] CopyError),
+    /// The store is the copy of another cluster.
+    #[error("the data directory contains a copy of another cluster, which only `stentor relay` can use")]
+    IsCopy,
+    #[error("writes have failed permanently, so the server must be restarted: {0}")]
+    Failed(Halt),
+    /// The journal doesn't continue what the running member has applied.
+    #[error(transparent)]
+    Journal(JournalError),
+    /// The running member has found damage.
+    #[error(transparent)]
+    Damaged(Halt),
+    /// The data is damaged, and the operator must decide how to go on.
+    #[error("{damage}; {help}")]
+    Unrepaired { damage: String, help: String },
+    #[error("this member was removed from its cluster: add it as a new member, with an empty data directory")]
+    Removed,
+    /// The binary never gets this far, since its panic hook ends the process.
+    #[error("a task of the server has panicked: please report it, and start the server again")]
+    Panicked,
+}
+
+/// Not `#[from]`, which would repeat the message as the source.
+impl From<stentor_client::Error> for Failure {
+    fn from(error: stentor_client::Error) -> Failure {
+        Failure::Source(error)
+    }
+}
+
+impl From<Halt> for Failure {
+    fn from(halt: Halt) -> Failure {
+        match halt {
+            Halt::Journal(error) => Failure::Journal(error),
+            halt if halt.is_damage() => Failure::Damaged(halt),
+            halt => Failure::Failed(halt),
+        }
+    }
+}
+
+impl Failure {
+    /// Returns true if stored data is damaged, and no repair was tried yet.
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            #[cfg(feature = "rocksdb")]
+            Failure::DataDir(error) => error.is_damage(),
+            Failure::Check(InitialCheckError::Store(error)) => error.is_damage(),
+            Failure::Member(StartError::Damaged(_)) | Failure::Join(JoinError::Damaged(_)) => true,
+            Failure::Damaged(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns the damage that the member has found, unless it is in the layout of the directory.
+    pub(super) fn finding(&self) -> Option<Damage> {
+        match self {
+            Failure::Member(StartError::Damaged(damage)) | Failure::Join(JoinError::Damaged(damage)) => {
+                Some(damage.clone())
+            }
+            Failure::Damaged(halt) => halt.damage(),
+            _ => None,
+        }
+    }
+
+    /// Returns true if this damage was read from the disk, which may have failed only for a moment. Damage that a
+    /// comparison with other members has shown is permanent, and a start without them would overlook it.
+    pub(super) fn may_be_transient(&self) -> bool {
+        !matches!(self.finding(), Some(Damage::Empty | Damage::Diverged { .. } | Damage::Conflict { .. }))
+    }
+
+    /// Returns true if this damage gives no reason to distrust the log.
+    pub(super) fn leaves_log_intact(&self) -> bool {
+        let is_of_store = |damage: &Damage| match damage {
+            Damage::Store(_) | Damage::StoreMissing | Damage::StoreNotReplaced => true,
+            Damage::StoreOutsideLog { applied, start, .. } => applied.index < start.index,
+            _ => false,
+        };
+        match self {
+            #[cfg(feature = "rocksdb")]
+            Failure::DataDir(error) => error.is_of_store(),
+            Failure::Check(InitialCheckError::Store(_)) => true,
+            _ => self.finding().as_ref().is_some_and(is_of_store),
+        }
+    }
+
+    /// Returns the error for this damage if it can't be repaired.
+    pub(crate) fn unrepaired(&self, help: impl fmt::Display) -> Failure {
+        Failure::Unrepaired { damage: self.to_string(), help: help.to_string() }
+    }
+}

@@ -1,0 +1,76 @@
+//! Starts a member on a journal, and decides what becomes of its cache. See docs/guides/postgresql.md.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use stentor_node::journal::{JournalError, attach};
+use stentor_node::{Environment, Halt, StartError};
+use tracing::warn;
+
+use super::data::Data;
+use super::discovery::report_waiting;
+use super::{Failure, Host};
+use crate::config::{Config, JournalConfig};
+use crate::member::Origin;
+
+/// Maximum number of damaged caches that one server replaces. After that, the operator must check the disk.
+const MAX_REPLACED: usize = 3;
+
+/// Opens the cache, and waits until the database responds. The cache is replaced first if there is `damage`.
+/// Cancel safe.
+pub(super) async fn open(
+    config: &Config,
+    journal: &JournalConfig,
+    data: &mut dyn Data,
+    environment: &Environment,
+    host: &Host,
+    damage: Option<&Failure>,
+) -> Result<Origin<'static>, Failure> {
+    if let Some(damage) = damage {
+        if host.replaced_caches.fetch_add(1, Ordering::Relaxed) >= MAX_REPLACED {
+            return Err(damage.unrepaired(format!(
+                "the cache was replaced {MAX_REPLACED} times before: check the disk and the memory of this machine. If \
+                 other members fail in the same way, restore a backup (docs/guides/postgresql.md)"
+            )));
+        }
+        warn!(error = %damage, "replacing the damaged cache from the database");
+    }
+    let storage = data.open_cache(config, damage.is_some()).await?;
+    let received = storage.received.clone();
+    let attaching = attach(storage, journal.database(), &config.node, environment);
+    let attached = tokio::select! {
+        biased;
+        attached = attaching => attached?,
+        never = report_waiting(config, host) => match never {},
+    };
+    Ok(Origin::Journal { attached: Box::new(attached), received })
+}
+
+impl Failure {
+    /// Returns what is wrong with the journal, if that has ended the member or kept it from starting.
+    pub(super) fn of_journal(&self) -> Option<&JournalError> {
+        match self {
+            Failure::Member(StartError::Journal(error)) | Failure::Journal(error) => Some(error),
+            Failure::Member(StartError::Halted(Halt::Journal(error))) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Returns true if the cache may have acknowledged writes that the database lacks.
+    pub(super) fn is_loss(&self) -> bool {
+        use JournalError::{Foreign, Lost, Unreadable};
+        matches!(self.of_journal(), Some(Lost(_) | Foreign { .. } | Unreadable(_)))
+    }
+
+    /// Adds the place of the cache to the report of a loss. Returns other failures as they are.
+    pub(super) fn with_cache(self, directory: Option<&Path>) -> Failure {
+        const GUIDE: &str = "see `The database has lost data` in docs/guides/postgresql.md";
+        if !self.is_loss() {
+            return self;
+        }
+        self.unrepaired(directory.map_or(GUIDE.to_owned(), |directory| {
+            let directory = directory.display();
+            format!("the cache in {directory} may have writes that the database lacks. Before you delete it, {GUIDE}")
+        }))
+    }
+}

@@ -1,0 +1,359 @@
+//! A running server. The binary, the testkit and other programs all start it here.
+//!
+//! A server is a sequence of *runs*: a member starts (`start.rs`), serves (`run.rs`) and ends. Another run follows if
+//! its data is damaged, or if a relay needs a new copy. Each run has a runtime of its own, so no task outlives it.
+//!
+//! A start binds the `sockets`, and opens the `data`. A member without data first asks the others (`discovery`), and a
+//! damaged one waits for their help (`wait`, `repair`). Meanwhile a `standby` server responds to health checks.
+
+mod builder;
+mod data;
+#[cfg(feature = "rocksdb")]
+mod directory;
+mod discovery;
+mod error;
+mod journal;
+pub(crate) mod relay;
+#[cfg(feature = "rocksdb")]
+mod repair;
+mod run;
+mod sockets;
+mod standby;
+mod start;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+mod tls;
+mod wait;
+
+use std::fmt;
+use std::future::ready;
+use std::net::TcpListener;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use stentor_client::{Client, ClientBuilder};
+use stentor_node::journal::JournalError;
+use stentor_node::{Disks, Environment, Node};
+use stentor_transport::MemoryPort;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+pub use self::builder::ServerBuilder;
+use self::data::Memory;
+pub(crate) use self::error::Failure;
+pub use self::error::{Error, ErrorKind};
+use crate::config::Config;
+use crate::member::ServePeers;
+
+/// The endpoint that clients in this process show in their errors. It is never resolved.
+const ENDPOINT: &str = "in-process:2379";
+
+/// Stack size of the server's first thread, which is that of a main thread on Linux.
+const STACK_BYTES: usize = 8 << 20;
+
+/// A Stentor server that runs inside this program.
+///
+/// ```
+/// use stentor_server::Server;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let server = Server::builder().in_memory().start().await?;
+/// server.client().put("hello", "world").await?;
+/// server.shutdown().await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// A server runs one member of a cluster, which may be the only one. It owns the sockets, and restarts the member if
+/// its data has to be repaired.
+///
+/// The server has its own threads. It never blocks the program's runtime, which may be of any kind, and it stays in
+/// contact with its cluster while that runtime is busy.
+///
+/// # Dropping
+/// Dropping a server stops it, and **blocks the thread** until its files are closed. No acknowledged write is lost, but
+/// running calls are aborted and errors are discarded. Prefer [`shutdown`](Self::shutdown).
+#[must_use = "the server stops when it is dropped"]
+pub struct Server {
+    host: Arc<Host>,
+    /// `None` if the server is a task of the program's runtime.
+    thread: Option<JoinHandle<()>>,
+}
+
+/// State that a [`Server`] shares with its runs. No lock is held while another one is taken.
+#[derive(Default)]
+pub(crate) struct Host {
+    /// Tells the server to stop.
+    stop: CancellationToken,
+    /// If set, running calls get no time to finish.
+    should_abort: AtomicBool,
+    /// Number of damaged caches of a journal that were replaced.
+    replaced_caches: AtomicUsize,
+    state: watch::Sender<Lifecycle>,
+    /// The port for clients in this process.
+    port: MemoryPort,
+    /// A socket that the program has bound for other members. Later runs bind its address again.
+    peer_listener: Mutex<Option<TcpListener>>,
+    /// Serves other members on listeners that are no sockets, while the member has no data.
+    serve_peers: Option<ServePeers>,
+    client_urls: Mutex<Vec<String>>,
+    node: Arc<Mutex<Weak<Node>>>,
+    reopen_audit_log: Mutex<Option<Box<dyn Fn() + Send + Sync>>>,
+}
+
+/// The state of a server.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Lifecycle {
+    #[default]
+    Starting,
+    /// It has waited for other members for longer than `--experimental-wait-cluster-ready-timeout`.
+    Waiting,
+    Serving,
+    Ended(Result<(), Error>),
+}
+
+/// Settings of the runtime of each run.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Threads {
+    /// Number of worker threads; by default one for each processor.
+    pub(crate) workers: Option<usize>,
+    /// Maximum time to wait for blocking calls after a run; no limit by default.
+    pub(crate) stop_time: Option<Duration>,
+    /// Starts a task that runs as long as the runtime.
+    pub(crate) watchdog: Option<fn() -> BoxFuture<'static, ()>>,
+}
+
+impl Server {
+    /// Returns a builder for a server.
+    pub fn builder() -> ServerBuilder {
+        ServerBuilder::default()
+    }
+
+    /// Starts a server on its own threads.
+    pub(crate) fn spawn(config: Config, host: Host, threads: Threads) -> Result<Server, Error> {
+        let host = Arc::new(host);
+        let shared = host.clone();
+        let thread = thread::Builder::new().name("stentor".to_owned()).stack_size(STACK_BYTES).spawn(move || {
+            let ended = catch_unwind(AssertUnwindSafe(|| supervise(config, &shared, threads)));
+            shared.end(ended.unwrap_or(Err(Failure::Panicked)));
+        });
+        Ok(Server { host, thread: Some(thread.map_err(Failure::Io)?) })
+    }
+
+    /// Starts a single run as a task of the current runtime.
+    pub(crate) fn spawn_task(mut config: Config, host: Host, disks: Disks, environment: Environment) -> Server {
+        let host = Arc::new(host);
+        let shared = host.clone();
+        tokio::spawn(async move {
+            let mut data = Memory::new(disks, &std::convert::identity);
+            let running = run::run(&mut config, &mut data, &environment, &shared, None);
+            shared.end(AssertUnwindSafe(running).catch_unwind().await.unwrap_or(Err(Failure::Panicked)));
+        });
+        Server { host, thread: None }
+    }
+
+    /// Waits until the server serves clients. A member of a cluster does so once it has caught up with a majority, and
+    /// a relay once it has a copy. There is no time limit.
+    ///
+    /// This is not a health check: it also returns at once if the cluster has lost its majority since. To find that
+    /// out, read a key.
+    ///
+    /// # Errors
+    /// Returns the error that has ended the server, or [`ErrorKind::Removed`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future has no effect on the server.
+    pub async fn ready(&self) -> Result<(), Error> {
+        match self.wait_for(|state| matches!(state, Lifecycle::Serving | Lifecycle::Ended(_))).await {
+            Lifecycle::Ended(ended) => ended.and(Err(Failure::Removed.into())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until the server stops by itself, which a healthy one never does. Returns `Ok` if it was removed from its
+    /// cluster.
+    ///
+    /// ```no_run
+    /// # async fn application() {}
+    /// # async fn example(server: stentor_server::Server) -> Result<(), stentor_server::Error> {
+    /// tokio::select! {
+    ///     () = application() => {}
+    ///     stopped = server.stopped() => stopped?,
+    /// }
+    /// server.shutdown().await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the error that has ended the server, such as a failed disk or damage that can't be repaired.
+    ///
+    /// # Cancel safety
+    /// Dropping the future has no effect on the server.
+    pub async fn stopped(&self) -> Result<(), Error> {
+        match self.wait_for(|state| matches!(state, Lifecycle::Ended(_))).await {
+            Lifecycle::Ended(ended) => ended,
+            _ => Ok(()),
+        }
+    }
+
+    async fn wait_for(&self, is_reached: fn(&Lifecycle) -> bool) -> Lifecycle {
+        // This can't fail, since `self` keeps the sender.
+        self.states().wait_for(is_reached).await.map(|state| state.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn states(&self) -> watch::Receiver<Lifecycle> {
+        self.host.state.subscribe()
+    }
+
+    /// Stops the server. A leader first hands over to another member, and running calls get most of a second to finish.
+    ///
+    /// When this returns, the server's tasks and threads have ended, and its files and sockets are closed, so another
+    /// server can use them at once.
+    ///
+    /// # Errors
+    /// Returns the error that has ended the server earlier, if any. Everything is released in that case too.
+    ///
+    /// # Cancel safety
+    /// Dropping the future [drops the server](Self#dropping).
+    pub async fn shutdown(self) -> Result<(), Error> {
+        self.host.stop.cancel();
+        self.stopped().await
+    }
+
+    /// Creates a client that is connected to this server within the process, without a socket.
+    ///
+    /// The connection needs no TLS and no certificate, even if the server's sockets do. The client has no special
+    /// rights: once authentication is enabled, it must log in through [`client_builder`](Self::client_builder).
+    ///
+    /// The client uses only this member, and doesn't keep it running. While the server is not ready, and after it has
+    /// stopped, calls fail as for any server that is down, and watches wait.
+    ///
+    /// Errors call the server `in-process:2379`, and the audit log calls the client `127.0.0.1:1`. Neither port is
+    /// used.
+    pub fn client(&self) -> Client {
+        // The endpoint and the default settings are valid.
+        self.client_builder().build().unwrap_or_else(|error| unreachable!("a client in this process: {error:#}"))
+    }
+
+    /// Like [`client`](Self::client), with further settings. Don't set TLS or a connector.
+    ///
+    /// ```no_run
+    /// # fn example(server: &stentor_server::Server) -> stentor_server::client::Result<()> {
+    /// let client = server.client_builder().credentials("billing", "a long password").build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn client_builder(&self) -> ClientBuilder {
+        let port = self.host.port.clone();
+        Client::builder([ENDPOINT]).connector(move |_| ready(port.connect()))
+    }
+
+    /// Returns the URLs on which the server listens for clients, with the chosen port in place of port 0. The list is
+    /// empty until the server was [ready](Self::ready) for the first time.
+    pub fn client_urls(&self) -> Vec<String> {
+        self.host.client_urls.lock().clone()
+    }
+
+    /// Opens the file of `--audit-log` again, after another program has moved it. The binary does this on SIGHUP.
+    pub fn reopen_audit_log(&self) {
+        self.host.reopen_audit_log.lock().iter().for_each(|reopen| reopen());
+    }
+
+    /// Returns the node of the running member, for the testkit.
+    #[doc(hidden)]
+    pub fn node(&self) -> Option<Arc<Node>> {
+        self.host.node.lock().upgrade()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.host.should_abort.store(true, Ordering::Relaxed);
+        self.host.stop.cancel();
+        // RocksDB crashes if `main` returns while another thread closes a store.
+        if let Some(thread) = self.thread.take() {
+            // The thread catches its panics.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = self.host.state.borrow().clone();
+        f.debug_struct("Server").field("state", &state).field("client_urls", &self.client_urls()).finish()
+    }
+}
+
+impl Host {
+    fn end(&self, result: Result<(), Failure>) {
+        *self.peer_listener.lock() = None;
+        self.state.send_replace(Lifecycle::Ended(result.map_err(Error::from)));
+    }
+}
+
+/// Runs the member, and names its cache in a failure that concerns it.
+fn supervise(config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
+    let cache = (!config.node.is_in_memory).then(|| config.data_dir.clone());
+    keep_running(config, host, threads).map_err(|failure| failure.with_cache(cache.as_deref()))
+}
+
+/// Runs the member, and starts it again after it has given up its data.
+fn keep_running(mut config: Config, host: &Host, threads: Threads) -> Result<(), Failure> {
+    let mut disks = Disks::new();
+    let mut damage = None;
+    let environment = Environment::system();
+    let mut copy = config.relay.as_ref().map(relay::CopyLocation::lock).transpose()?;
+    loop {
+        let mut data = data::of(&config, &disks)?;
+        let Err(failure) = threads.block_on(run::run(&mut config, &mut *data, &environment, host, damage.take()))
+        else {
+            return Ok(());
+        };
+        match &mut copy {
+            Some(copy) => {
+                copy.discard(failure)?;
+                disks = Disks::new();
+                if host.stop.is_cancelled() {
+                    return Ok(());
+                }
+            }
+            None if failure.is_damage() => damage = Some(failure),
+            None if matches!(failure.of_journal(), Some(JournalError::Replaced(_))) => {
+                warn!(error = %failure, "starting again");
+            }
+            None => return Err(failure),
+        }
+    }
+}
+
+impl Threads {
+    /// Runs a future in a new runtime, so that none of its tasks outlives it.
+    fn block_on(self, work: BoxFuture<'_, Result<(), Failure>>) -> Result<(), Failure> {
+        let workers = self.workers.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            // Tasks may block on the disk, so there is one more thread. If both the log and the store hang, a third one
+            // must be left to tell the clients.
+            .worker_threads((workers + 1).max(3))
+            .enable_all()
+            .thread_name("serve")
+            .build()?;
+        if let Some(watchdog) = self.watchdog {
+            runtime.spawn(watchdog());
+        }
+        let ended = runtime.block_on(work);
+        // Aborted tasks may still hold the store. RocksDB crashes if the process ends while a thread closes it.
+        match self.stop_time {
+            Some(limit) => runtime.shutdown_timeout(limit),
+            None => drop(runtime),
+        }
+        ended
+    }
+}

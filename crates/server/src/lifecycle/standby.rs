@@ -1,0 +1,119 @@
+//! Serves health checks while a member waits for its data: it is alive, but not ready.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::routing::any;
+use stentor_node::Consistency;
+use stentor_state::AlarmKind;
+use stentor_transport::{App, ConnectionLimit, Port, Server};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::service::Routes;
+
+use super::sockets::{self, Bound, ClientSockets, attach};
+use super::{Failure, Host, tls};
+use crate::api::http::{self, Probe};
+use crate::config::Config;
+use crate::ops::metrics::Metrics;
+
+/// Maximum time for health checks to finish when the member takes over.
+const STOP_TIME: Duration = Duration::from_millis(100);
+
+/// State of a member that has lost its data.
+pub(super) const REPAIRING: &str = "this member is being repaired";
+
+/// State of a member that doesn't know yet whether it is new.
+pub(super) const NO_DATA: &str = "this member has no data yet";
+
+/// State of a member on a journal until it has caught up.
+pub(super) const NO_JOURNAL: &str = "this member has not read its journal yet";
+
+/// A server that has no data. It tells clients to try another member.
+pub(super) struct Standby(Server);
+
+impl Standby {
+    /// Serves these sockets. Clients are told the `state`, and health checks also the `detail`.
+    pub(super) fn start(
+        config: &Config,
+        metrics: &Metrics,
+        state: &str,
+        detail: &str,
+        clients: ClientSockets,
+        metrics_only: Vec<Bound>,
+    ) -> Result<Standby, Failure> {
+        let probe = Arc::new(NotReady(format!("{state}: {detail}")));
+        let grpc = refuse_all(Status::unavailable(state));
+        let gateway = Router::new().route("/v3/{*method}", any(::http::StatusCode::SERVICE_UNAVAILABLE));
+        let app = App::new(grpc, http::router(probe.clone(), metrics.clone(), gateway))
+            .with_browser_rules(config.browser_rules.clone());
+        let metrics_app = App::http_only(http::router(probe, metrics.clone(), Router::new()))
+            .with_browser_rules(config.metrics_browser_rules());
+
+        let server = Server::new(config.client_transport(), metrics.transport.clone(), CancellationToken::new());
+        let tls = tls::for_clients(config)?;
+        let connections = sockets::connections(config)?;
+        let for_clients = ConnectionLimit::new(Port::Clients, connections.clients, &metrics.transport);
+        let for_metrics = ConnectionLimit::new(Port::Metrics, connections.metrics, &metrics.transport);
+        attach(&server, clients.grpc, &for_clients, &app, tls.as_ref())?;
+        attach(&server, clients.http, &for_clients, &app, tls.as_ref())?;
+        attach(&server, metrics_only, &for_metrics, &metrics_app, tls.as_ref())?;
+        Ok(Standby(server))
+    }
+
+    /// Refuses all calls of other members with this status.
+    pub(super) fn for_members(
+        config: &Config,
+        host: &Host,
+        metrics: &Metrics,
+        status: Status,
+        peers: Vec<Bound>,
+    ) -> Result<Standby, Failure> {
+        let app = App::new(refuse_all(status), Router::new());
+        let server = Server::new(config.peer_transport(), metrics.transport.clone(), CancellationToken::new());
+        let limit = ConnectionLimit::new(Port::Members, sockets::connections(config)?.members, &metrics.transport);
+        attach(&server, peers, &limit, &app, tls::for_peers(config, host)?.as_ref())?;
+        host.serve_peers.iter().for_each(|serve| serve(&server, &app));
+        Ok(Standby(server))
+    }
+
+    /// Closes the sockets.
+    pub(super) async fn stop(self) {
+        self.0.shutdown(STOP_TIME).await;
+    }
+}
+
+/// Returns services that refuse every call with this status.
+fn refuse_all(status: Status) -> Routes {
+    let refuse = move || std::future::ready(status.clone().into_http::<Body>());
+    Routes::from(Router::new().route("/{service}/{method}", any(refuse)))
+}
+
+/// Fails all reads with a reason.
+struct NotReady(String);
+
+#[tonic::async_trait]
+impl Probe for NotReady {
+    fn alive(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn alarms(&self) -> Vec<AlarmKind> {
+        Vec::new()
+    }
+
+    fn has_leader(&self) -> bool {
+        // The check then fails at the read, with a more useful reason than "no leader".
+        true
+    }
+
+    fn is_learner(&self) -> bool {
+        false
+    }
+
+    async fn read(&self, _: Consistency) -> Result<(), String> {
+        Err(self.0.clone())
+    }
+}

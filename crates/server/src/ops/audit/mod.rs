@@ -1,0 +1,150 @@
+//! The audit log: the user, method, keys and result of each call.
+//!
+//! It wraps the services, so that no method and no endpoint can be forgotten:
+//!
+//! 1. `layer.rs` receives the request of a call, and serves it when there is room for its entry. Calls that the
+//!    interceptor of the services refuses don't get there, and are noted separately.
+//! 2. `queue.rs` shares this room between the clients, and passes the entries to the thread of the log.
+//! 3. `writer.rs`, on that thread, decodes the requests (`details.rs`), selects what to record, and writes a line of
+//!    JSON for each call (`line.rs`). Floods of calls without effect are only counted (`summary.rs`).
+
+mod details;
+mod entry;
+mod layer;
+mod line;
+mod queue;
+mod summary;
+mod writer;
+
+use std::io;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use axum::middleware;
+use stentor_node::Accounts;
+use stentor_proto::grpc::{Audit, Method, methods};
+use stentor_relay::requests::Requests;
+use stentor_transport::Interceptor;
+use tonic::Status;
+use tonic::service::Routes;
+
+use crate::config::AuditConfig;
+use crate::ops::logging::LogFile;
+use crate::ops::metrics::AuditMetrics;
+
+use details::Selection;
+use entry::{Entry, Outcome};
+use queue::Queue;
+use writer::Writer;
+
+/// Maximum time for the disk to respond when the log is closed.
+const CLOSE_TIME: Duration = Duration::from_secs(1);
+
+/// Methods that are recorded like writes, but that an operator needs to deal with a full disk.
+const FOR_REPAIRS: [&str; 6] = ["Authenticate", "Alarm", "Compact", "Defragment", "MoveLeader", "Snapshot"];
+
+/// An open audit log. It is closed when dropped, which waits for its last lines unless the disk hangs.
+#[derive(Debug)]
+pub struct AuditLog {
+    recorder: Arc<Recorder>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl AuditLog {
+    /// Opens the file and starts the thread that writes it.
+    ///
+    /// # Errors
+    /// Returns an error if the file can't be opened or the thread can't be started.
+    pub fn open(config: &AuditConfig, metrics: &AuditMetrics) -> io::Result<AuditLog> {
+        let file = LogFile::open(&config.path, config.rotation, 0o600)?;
+        let queue = Queue::new(config.is_required, config.stuck_time, metrics.dropped.clone());
+        let recorder = Arc::new(Recorder { queue, selection: Selection::new(config) });
+        let writer = Writer::open(recorder.clone(), file, metrics.clone());
+        let thread = thread::Builder::new().name("audit-log".to_owned()).spawn(move || writer.run())?;
+        Ok(AuditLog { recorder, thread: Some(thread) })
+    }
+
+    /// Returns a function that opens the file again, after another program has moved it.
+    pub fn reopener(&self) -> impl Fn() + Send + Sync + use<> {
+        let recorder = self.recorder.clone();
+        move || recorder.queue.reopen()
+    }
+
+    /// Records the calls of these services. A `relay` knows the users of its source.
+    pub(crate) fn wrap(&self, routes: Routes, relay: Option<Requests>) -> Routes {
+        let layer = middleware::from_fn_with_state((self.recorder.clone(), relay), layer::record);
+        Routes::from(routes.into_axum_router().layer(layer))
+    }
+
+    /// Records the calls that the interceptor refuses.
+    pub(crate) fn observe(&self, interceptor: Interceptor, accounts: Arc<Accounts>) -> Interceptor {
+        let recorder = self.recorder.clone();
+        interceptor.on_refusal(move |call, status| {
+            if let Some(method) = audited(call.path) {
+                let user = stentor_kv_watch::user(&accounts, call);
+                let outcome = Outcome::failed(status);
+                recorder.record(Box::new(Entry { user, outcome, ..Entry::new(method, call.extensions, None) }));
+            }
+        })
+    }
+}
+
+impl Drop for AuditLog {
+    fn drop(&mut self) {
+        self.recorder.queue.close();
+        let Some(thread) = self.thread.take() else { return };
+        let begun = Instant::now();
+        // Only the disk has a time limit. Otherwise, a client could cause a gap by filling the queue.
+        while !thread.is_finished() {
+            if begun.elapsed() > CLOSE_TIME && self.recorder.queue.disk().is_busy_for(CLOSE_TIME) {
+                tracing::warn!("the last records of the audit log may be lost, because the disk doesn't respond");
+                return;
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        // A panic was reported by its hook.
+        let _ = thread.join();
+    }
+}
+
+/// Returns the method at `path`, unless none of its calls are recorded.
+fn audited(path: &str) -> Option<&'static Method> {
+    methods::find(path).filter(|method| method.audit != Audit::Never)
+}
+
+/// Adds entries to the audit log.
+#[derive(Debug)]
+struct Recorder {
+    queue: Queue,
+    selection: Selection,
+}
+
+impl Recorder {
+    /// Waits until a call may be served. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the refusal of a call that can't be recorded, if the log is required.
+    async fn admit(&self, entry: &mut Entry) -> Result<(), Status> {
+        let has_room = self.queue.reserve(entry).await;
+        if self.queue.is_required
+            && (!has_room || self.queue.is_failing())
+            && let Some(details) = self.selection.details(entry)
+        {
+            let Method { audit, name, .. } = entry.method;
+            if !has_room || (*audit == Audit::Always && !details.only_reads && !FOR_REPAIRS.contains(name)) {
+                return Err(Status::unavailable(
+                    "stentor: the call was refused, because this member can't write its audit log: try another member",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Queues an entry, unless it is certain that it won't be recorded.
+    fn record(&self, entry: Box<Entry>) {
+        if self.selection.has_method(entry.method) || entry.is_refused() {
+            self.queue.push(entry);
+        }
+    }
+}

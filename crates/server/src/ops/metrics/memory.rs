@@ -1,0 +1,60 @@
+//! The metric `stentor_memory_bytes`, which shows where the memory of the process is.
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use stentor_node::Node;
+use stentor_transport::metrics::Register as _;
+use stentor_watch::engine::Gauges;
+
+use super::{Metrics, process};
+
+/// Typical memory in bytes of what no budget counts, from the benchmarks `idle-connections`, `idle-streams` and
+/// `idle-keys`.
+const CONNECTION_BYTES: u64 = 31_000;
+const STREAM_BYTES: u64 = 6_000;
+const WATCHER_BYTES: u64 = 200;
+
+#[derive(Debug)]
+pub(super) struct MemoryMetrics(Family<[(&'static str, &'static str); 1], Gauge>);
+
+impl MemoryMetrics {
+    pub(super) fn new(registry: &mut Registry) -> MemoryMetrics {
+        let help = "Bytes of memory by part: index, cache, engine, events, reads, buffers, connections, watchers, and other, \
+                    which is the rest of the anonymous resident memory";
+        let metrics = MemoryMetrics(registry.add("stentor_memory_bytes", help));
+        metrics.part("other").set(0);
+        metrics
+    }
+
+    fn part(&self, name: &'static str) -> Gauge {
+        self.0.get_or_create_owned(&[("part", name)])
+    }
+}
+
+impl Metrics {
+    /// Measures the part `index`. This visits each of its nodes.
+    pub(crate) fn measure_index(&self, view: &stentor_state::View) {
+        self.memory.part("index").set((view.index().memory_bytes() + view.delete_summary_bytes()) as i64);
+    }
+
+    /// Measures the other parts of the memory.
+    pub(crate) fn measure_memory(&self, node: &Node, watch: &Gauges) {
+        let parts = [
+            ("index", self.memory.part("index").get() as u64),
+            ("cache", node.store().cache_bytes()),
+            ("engine", node.store().sizes().map_or(0, |sizes| sizes.memory)),
+            ("events", watch.bytes),
+            ("reads", node.reads.admission().in_flight_bytes()),
+            ("buffers", self.transport.buffer_bytes()),
+            ("connections", self.transport.connections() * CONNECTION_BYTES),
+            ("watchers", watch.streams * STREAM_BYTES + watch.watchers() * WATCHER_BYTES),
+        ];
+        let mut other = process::memory_bytes("RssAnon:").unwrap_or_default() as u64;
+        for (part, bytes) in parts {
+            self.memory.part(part).set(bytes as i64);
+            other = other.saturating_sub(bytes);
+        }
+        self.memory.part("other").set(other as i64);
+    }
+}

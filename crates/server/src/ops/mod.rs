@@ -1,0 +1,17 @@
+//! What operators use to observe a member and to keep its data safe.
+//!
+//! - [`audit`]: the audit log, which records who called what.
+//! - [`logging`]: the program's own log, and the rotation of log files.
+//! - [`metrics`]: the Prometheus metrics.
+//! - `backups`: scheduled snapshots.
+//! - `watchers`: lists of watchers, their lag, and warnings about slow ones.
+//! - `prefix_usage`: which prefixes use the space, and get the writes.
+//! - `row_limits`: bounds on the size of such reports.
+
+pub mod audit;
+pub(crate) mod backups;
+pub mod logging;
+pub mod metrics;
+pub(crate) mod prefix_usage;
+pub(crate) mod row_limits;
+pub(crate) mod watchers;

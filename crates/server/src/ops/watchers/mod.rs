@@ -1,0 +1,16 @@
+//! Reports on slow watchers for operators ([`survey()`]), the log and the metrics ([`Sampler`]).
+//!
+//! Streams are locked only while their own watchers are visited, and memory is bounded regardless of the number of
+//! watchers.
+
+mod lag;
+mod rows;
+mod sampler;
+mod slow;
+mod streams;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use sampler::Sampler;
+pub(crate) use survey::{Query, merge, survey};

@@ -1,0 +1,71 @@
+//! Interface to the monitored streams, so that tests can simulate any state.
+
+use stentor_watch::engine::{Hub, StoreRevisions, StreamReport, WatcherReport, WatcherState};
+
+use crate::ops::metrics::Metrics;
+
+/// Returns the name of a state for log lines and reports.
+pub(crate) fn state_name(state: WatcherState) -> &'static str {
+    match state {
+        WatcherState::Synced => "synced",
+        WatcherState::Unsynced => "unsynced",
+        WatcherState::Victim => "blocked",
+    }
+}
+
+/// The open streams of a member. Implemented by the hub, and by tests.
+pub(crate) trait Streams: Send + Sync {
+    /// Type of a stream.
+    type Stream: OpenStream;
+
+    /// Returns the current state of the store.
+    fn revisions(&self) -> StoreRevisions;
+
+    /// Returns the number of bytes of history in memory.
+    fn held_bytes(&self) -> u64;
+
+    /// Returns all open streams.
+    fn streams(&self) -> Vec<Self::Stream>;
+
+    /// Updates the counters of what all streams have done, including closed ones.
+    fn count(&self, _metrics: &Metrics) {}
+}
+
+/// A stream that can be monitored.
+pub(crate) trait OpenStream {
+    /// Returns the totals of the stream.
+    fn report(&self) -> StreamReport;
+
+    /// Visits the watchers of the stream. The stream delivers no events meanwhile.
+    fn watchers(&self, visit: &mut dyn FnMut(WatcherReport));
+}
+
+impl Streams for Hub {
+    type Stream = stentor_watch::engine::OpenStream;
+
+    fn revisions(&self) -> StoreRevisions {
+        Hub::revisions(self)
+    }
+
+    fn held_bytes(&self) -> u64 {
+        Hub::held_bytes(self)
+    }
+
+    fn streams(&self) -> Vec<Self::Stream> {
+        Hub::streams(self)
+    }
+
+    fn count(&self, metrics: &Metrics) {
+        metrics.count_watching(self);
+    }
+}
+
+impl OpenStream for stentor_watch::engine::OpenStream {
+    fn report(&self) -> StreamReport {
+        stentor_watch::engine::OpenStream::report(self)
+    }
+
+    fn watchers(&self, visit: &mut dyn FnMut(WatcherReport)) {
+        stentor_watch::engine::OpenStream::watchers(self, visit);
+    }
+}

@@ -1,0 +1,136 @@
+//! The commands `stentor journal`, which create, list, restore and delete the clusters in a database.
+
+use std::error::Error;
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use stentor_journal::{Database, DatabaseError, ErrorKind, Exchange};
+use stentor_node::Environment;
+use stentor_node::journal::{self, JournalError};
+use tokio::time::{sleep, timeout};
+
+use super::output::Outcome;
+use crate::config::{JournalCommand, JournalConfig};
+use crate::data_dir::Restorable;
+use crate::os::{fd_limit, permissions};
+
+/// Maximum time to list the clusters.
+const LIST_TIME: Duration = Duration::from_secs(60);
+
+/// Number of checks for running members, and the pause before each. Together they span several election timeouts.
+const CHECKS: u64 = 10;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs a command.
+pub(super) fn run(command: &JournalCommand, journal: &JournalConfig) -> Outcome {
+    permissions::set_umask();
+    fd_limit::raise_limit();
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
+        match command {
+            JournalCommand::Create => create(journal).await,
+            JournalCommand::List => list(journal).await,
+            JournalCommand::Restore { from } => restore(journal, from).await,
+            JournalCommand::Delete { is_forced } => delete(journal, *is_forced).await,
+        }
+    })
+}
+
+async fn clusters(journal: &JournalConfig) -> Result<Vec<stentor_journal::postgres::ClusterInfo>, Box<dyn Error>> {
+    let database = journal.postgres().ok_or("this command needs PostgreSQL")?;
+    let listed = timeout(LIST_TIME, database.clusters()).await;
+    Ok(listed.map_err(|_| format!("{} has not responded within {LIST_TIME:?}", journal.address()))??)
+}
+
+async fn list(journal: &JournalConfig) -> Outcome {
+    let clusters = clusters(journal).await?;
+    let Some(width) = clusters.iter().map(|cluster| cluster.name.len().max("CLUSTER".len())).max() else {
+        return Ok(format!("There are no clusters in {}.\n", journal.address()));
+    };
+    let mut text = format!("{:width$}  {:>10}  {:>14}  STATE\n", "CLUSTER", "ROWS", "BYTES");
+    for cluster in clusters {
+        let state = if cluster.is_lost { "lost" } else { "ok" };
+        let _ = writeln!(
+            text,
+            "{:width$}  {:>10}  {:>14}  {state}",
+            cluster.name.escape_debug().to_string(),
+            cluster.rows,
+            cluster.bytes
+        );
+    }
+    Ok(text)
+}
+
+async fn create(journal: &JournalConfig) -> Outcome {
+    let name = &journal.cluster;
+    let address = journal.address();
+    Ok(match journal::create(&*journal.database(), &Environment::system()).await? {
+        true => format!("Created the empty cluster {name} in {address}.\n"),
+        false => format!("The cluster {name} already exists in {address}. Nothing was changed.\n"),
+    })
+}
+
+async fn restore(journal: &JournalConfig, from: &Path) -> Outcome {
+    // Reading a snapshot takes long, so a wrong password or name is reported first. An interrupted restore has no rows.
+    if clusters(journal).await?.iter().any(|cluster| cluster.name == journal.cluster && cluster.rows > 0) {
+        return Err(JournalError::Exists.into());
+    }
+    let source = Restorable::open(from)?;
+    let view = source.store.view();
+    let revision = view.revision().get();
+    let keys = view.keys();
+    drop(view);
+    journal::restore(&source.store, &*journal.database(), &Environment::system()).await?;
+    source.finish()?;
+    Ok(format!(
+        "Created the cluster {0} from revision {revision}, with {keys} keys. Start its members with --journal-cluster={0}.\n",
+        journal.cluster
+    ))
+}
+
+async fn delete(journal: &JournalConfig, is_forced: bool) -> Outcome {
+    let name = &journal.cluster;
+    let Some(cluster) = clusters(journal).await?.into_iter().find(|cluster| cluster.name == *name) else {
+        return Err(format!("there is no cluster {name} in {}", journal.address()).into());
+    };
+    if !is_forced {
+        return Err(format!(
+            "this would delete the cluster {name} in {} for good, with {} bytes: stop its members, and add --force",
+            journal.address(),
+            cluster.bytes
+        )
+        .into());
+    }
+    let database = journal.database();
+    if has_running_member(&*database).await? {
+        return Err(format!("members of the cluster {name} are running, and nothing was deleted: stop them").into());
+    }
+    database.delete().await?;
+    Ok(format!("Deleted the cluster {name}.\n"))
+}
+
+/// Returns whether any heartbeat changes. Members that were killed may still have one.
+async fn has_running_member(database: &dyn Database) -> Result<bool, DatabaseError> {
+    let member = rand::random();
+    let others = async |sequence| {
+        let exchange = Exchange { member, sequence, max_bytes: 1, lists_members: true, ..Exchange::default() };
+        let mut heartbeats = match database.exchange(exchange).await {
+            // No member can use what is left.
+            Err(error) if error.kind == ErrorKind::Missing => Vec::new(),
+            response => response?.heartbeats,
+        };
+        heartbeats.retain(|heartbeat| heartbeat.member != member);
+        Ok::<_, DatabaseError>(heartbeats)
+    };
+    let before = others(1).await?;
+    let mut has_changed = false;
+    for sequence in 2..2 + CHECKS {
+        if before.is_empty() || has_changed {
+            break;
+        }
+        sleep(CHECK_INTERVAL).await;
+        has_changed = others(sequence).await?.iter().any(|heartbeat| !before.contains(heartbeat));
+    }
+    database.forget(member).await?;
+    Ok(has_changed)
+}

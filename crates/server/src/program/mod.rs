@@ -1,0 +1,157 @@
+//! What the program `stentor` adds to a [`Server`]: the logger, limits, signals, systemd and the exit status.
+//!
+//! Its other commands have a module each: `check` (`--check-config`), `demo`, `journal` and `salvage`.
+
+mod check;
+mod demo;
+#[cfg(feature = "postgres")]
+mod journal;
+mod output;
+mod salvage;
+mod systemd;
+
+use std::env;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::interval;
+use tracing::{error, info, warn};
+
+use self::output::{complain, print};
+use crate::config::{self, Command, Config, ConfigError};
+use crate::lifecycle::{Error, Failure, Host, Lifecycle, Server, Threads};
+use crate::ops::logging::{self, Logger};
+use crate::os::{fd_limit, permissions};
+use crate::{data_dir, version};
+
+/// Maximum time for tasks and blocking calls to end after the shutdown. Only a large read can take that long.
+const RUNTIME_STOP_TIME: Duration = Duration::from_millis(200);
+
+/// Runs the command in the arguments of this process, and returns its exit status.
+pub fn main() -> ExitCode {
+    let command = match read_command() {
+        Ok(command) => command,
+        Err(error) => {
+            complain(&error);
+            return error.exit_code().into();
+        }
+    };
+    let outcome = match command {
+        Command::Run { config, warnings } => return run(&config, &warnings),
+        Command::Check { config, warnings } => return check::run(&config, warnings),
+        Command::Print(text) => Ok(text),
+        Command::Salvage { config, is_forced, accepted } => salvage::run(&config, is_forced, accepted),
+        Command::Demo { listen } => match demo::run(listen) {
+            Ok(()) => return ExitCode::SUCCESS,
+            Err(error) => Err(format!("the demo has failed: {error}").into()),
+        },
+        #[cfg(feature = "postgres")]
+        Command::Journal { command, journal } => journal::run(&command, &journal),
+        #[cfg(not(feature = "postgres"))]
+        Command::Journal { .. } => unreachable!("--journal is refused without the feature"),
+    };
+    match outcome {
+        Ok(text) => {
+            print(&text);
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            complain(error);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Reads the command from the arguments and the environment of this process.
+///
+/// # Errors
+/// Returns a [`ConfigError`] with a message of one line and the exit status.
+pub fn read_command() -> Result<Command, ConfigError> {
+    config::load_with(env::args_os().skip(1), env::vars_os(), data_dir::knows_members)
+}
+
+/// Runs the server until SIGTERM or SIGINT. Returns status 0 after an orderly stop, and 1 if the server could not start
+/// or its disk has failed.
+pub fn run(config: &Config, warnings: &[String]) -> ExitCode {
+    let log = match logging::init(&config.log) {
+        Ok(log) => log,
+        Err(error) => {
+            complain(format!("can't open the log output: {error}"));
+            return ExitCode::FAILURE;
+        }
+    };
+    let status = run_with_log(config, warnings, &log);
+    log.flush();
+    status
+}
+
+fn run_with_log(config: &Config, warnings: &[String], log: &Logger) -> ExitCode {
+    // This follows opening the log, which holds no data, and which other users may have to collect.
+    permissions::set_umask();
+    for warning in warnings {
+        warn!("{warning}");
+    }
+    info!(
+        version = version::STENTOR_VERSION,
+        etcd_version = version::ETCD_VERSION,
+        name = config.node.name,
+        data_dir = %config.data_dir.display(),
+        journal = config.journal.as_ref().map(tracing::field::display),
+        "starting"
+    );
+    fd_limit::raise_limit();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Io);
+    let Err(error) = runtime.map_err(Error::from).and_then(|runtime| runtime.block_on(serve(config, log))) else {
+        info!("stopped");
+        return ExitCode::SUCCESS;
+    };
+    match &*error.0 {
+        Failure::Unrepaired { damage, help } => error!(error = damage, help, "server failed"),
+        _ => error!(%error, "server failed"),
+    }
+    ExitCode::FAILURE
+}
+
+async fn serve(config: &Config, log: &Logger) -> Result<(), Error> {
+    let listen = |kind| signal(kind).map_err(Failure::Io);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut hangup = listen(SignalKind::hangup())?;
+    let threads = Threads {
+        stop_time: Some(RUNTIME_STOP_TIME),
+        watchdog: Some(|| Box::pin(systemd::ping_watchdog())),
+        ..Threads::default()
+    };
+    let server = Server::spawn(config.clone(), Host::default(), threads)?;
+    let mut states = server.states();
+    let mut timer = interval(logging::REPORT_SUPPRESSED_EVERY);
+    states.mark_changed();
+    let signal = loop {
+        tokio::select! {
+            _ = terminate.recv() => break "SIGTERM",
+            _ = interrupt.recv() => break "SIGINT",
+            _ = hangup.recv() => {
+                server.reopen_audit_log();
+                log.reopen();
+            }
+            _ = timer.tick() => {
+                log.report_suppressed();
+                if matches!(*states.borrow(), Lifecycle::Starting) {
+                    systemd::extend_start(timer.period());
+                }
+            }
+            _ = states.changed() => match states.borrow_and_update().clone() {
+                Lifecycle::Starting => {}
+                // `systemctl start` must not block on a member that waits for others, since it would end the member
+                // after a while.
+                Lifecycle::Waiting | Lifecycle::Serving => systemd::notify(NotifyState::Ready),
+                Lifecycle::Ended(ended) => return ended,
+            },
+        }
+    };
+    info!(signal, "stopping");
+    systemd::notify(NotifyState::Stopping);
+    server.shutdown().await
+}

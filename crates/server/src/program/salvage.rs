@@ -1,0 +1,110 @@
+//! The command `stentor salvage`, which accepts the loss of damaged data.
+
+use stentor_mvcc::internal::Losses;
+
+use super::output::Outcome;
+use crate::config::{AuthState, Config};
+use crate::data_dir::quoted;
+use crate::data_dir::salvage::{SalvageError, Salvaged, salvage};
+use crate::os::{fd_limit, permissions};
+
+const NEXT: &str = "Start the server with its usual flags. It will be the only member of its cluster, and continue at a \
+                    much higher revision with all history compacted, so that watchers list their keys again.";
+
+/// Salvages the data directory of a stopped member. Succeeds if the member can be started afterwards.
+/// `is_forced` allows this for a member of a cluster with other voters. If changes of users may be lost, the result
+/// must have the `accepted` state.
+pub(super) fn run(config: &Config, is_forced: bool, accepted: Option<AuthState>) -> Outcome {
+    permissions::set_umask();
+    fd_limit::raise_limit();
+    let path = config.data_dir.display();
+    match salvage(config, is_forced, accepted) {
+        Ok(None) => Ok(format!("The data in {path} is intact. Nothing was changed.\n")),
+        Ok(Some(salvaged)) => Ok(format!("{}\n{NEXT}\n", report(&salvaged, "Saved"))),
+        Err(ref error @ SalvageError::NotAccepted(ref result)) => Err(format!(
+            "nothing was changed in {path}, because {error}.\n{}\nTo accept this, run the command again with {}",
+            report(result, "Would save"),
+            result.auth.flag()
+        )
+        .into()),
+        Err(error @ SalvageError::NothingLeft(_)) => {
+            Err(format!("can't salvage {path}: {error}{}", how_to_restore(config)).into())
+        }
+        Err(error) => Err(format!("can't salvage {path}: {error}").into()),
+    }
+}
+
+fn report(salvaged: &Salvaged, verb: &str) -> String {
+    let Salvaged { damage, revision, keys, is_complete, losses, aside, .. } = salvaged;
+    let mut lines: Vec<_> = damage.iter().map(|damage| format!("Found: {damage}")).collect();
+    lines.extend(list_losses(salvaged));
+    if salvaged.skipped_entries > 0 {
+        lines.push(format!(
+            "Lost: {} entries of the log, in a gap and after it. The readable ones may depend on the others.",
+            salvaged.skipped_entries
+        ));
+    }
+    let (saved, loss) = match *losses == Losses::default() {
+        true => ("everything", "No write was lost."),
+        false => ("everything else", "There were no later writes."),
+    };
+    let loss = if *is_complete { loss } else { "Any later writes are lost, even acknowledged ones." };
+    lines.push(format!("{verb} {saved} up to revision {revision}, with {keys} keys. {loss}"));
+    lines.extend(aside.iter().map(|aside| format!("The old files are in {}.", aside.display())));
+    if salvaged.may_change_access() {
+        let describe = |(name, roles): &(String, Vec<String>)| format!("User {name:?} has the roles {roles:?}.");
+        lines.extend(salvaged.users.iter().map(describe));
+        let state = match salvaged.auth {
+            AuthState::On => "on, but deleted users, old passwords and revoked permissions may work again",
+            AuthState::Off => "OFF, so every client can read and change all keys",
+        };
+        lines.push(format!("Authentication will be {state}. Keep clients out until you have checked that."));
+    }
+    lines.join("\n")
+}
+
+/// Describes what a damaged store has lost. The keys come first, since there may be millions.
+fn list_losses(Salvaged { losses, revision, replayed_after, .. }: &Salvaged) -> Vec<String> {
+    let Losses { revisions, changes, stale, unknown_until, doubtful, has_lost_records } = losses;
+    let mut lines = Vec::from_iter(doubtful.iter().map(|key| format!("May be stale: {}", key.escape_ascii())));
+    lines.extend(changes.iter().map(|(id, key)| format!("Lost: revision {} of {}", id.revision, key.escape_ascii())));
+    lines.extend(stale.iter().map(|key| format!("Stale or missing: {}", key.escape_ascii())));
+    lines.extend(revisions.iter().map(|lost| format!("Lost: changes in revisions {} to {}", lost.start(), lost.end())));
+    match unknown_until {
+        Some(until) => lines.push(format!(
+            "Not all keys of these changes are known. The {} keys that were last written by revision {until} may be \
+             stale or deleted, and keys that were created in those revisions may be missing.",
+            doubtful.len()
+        )),
+        None if revisions.is_empty() => {}
+        None => lines.push(format!("All keys of these changes are known, and {} are stale or missing.", stale.len())),
+    }
+    if (*has_lost_records || !revisions.is_empty()) && replayed_after < revision {
+        lines.push(format!(
+            "The writes after revision {replayed_after} were repeated from the log. If one depended on a lost value, it \
+             and later ones may have had other results than their clients were told."
+        ));
+    }
+    if *has_lost_records {
+        lines.push("Leases, users and roles may be missing or outdated: check them.".to_owned());
+    }
+    lines
+}
+
+fn how_to_restore(config: &Config) -> String {
+    let mut directories = vec![&config.data_dir];
+    if !config.wal_dir.starts_with(&config.data_dir) {
+        directories.push(&config.wal_dir);
+    }
+    let moves = directories.iter().map(|path| {
+        // Without a final slash, so that the suffix names a sibling.
+        let path = quoted(path.components().as_path());
+        format!("  mv {path} {path}.damaged\n")
+    });
+    format!(
+        "\nNothing was changed. Restore a backup, then start the server with its usual flags:\n{}  stentorctl snapshot \
+         restore BACKUP --data-dir {}",
+        moves.collect::<String>(),
+        quoted(&config.data_dir)
+    )
+}

@@ -1,0 +1,95 @@
+//! Generates the table of endpoints in docs/design/security.md, which explains the terms in its cells.
+
+use std::path::Path;
+
+use stentor_proto::grpc::methods::METHODS;
+use stentor_proto::grpc::{Audit, Handling, Method};
+
+const BEGIN: &str = "<!-- Generated: STENTOR_UPDATE_DOCS=1 cargo test -p stentor-server --test main reference -->\n";
+const END: &str = "<!-- End of the generated part. -->\n";
+
+const HEAD: &str = "\
+| endpoint | bytes in | bytes out | apply path | read work | log and audit | descriptors | on a relay |
+|---|---|---|---|---|---|---|---|
+";
+
+/// Rows of the endpoints that aren't in the table of methods.
+const OTHERS: &str = "\
+| JSON at `/v3/` | body | as its method | as its method | as its method | as its method | client | as its method |
+| WebSocket at `/v3/` | body for each message | buffer | – | as its method | as its method | client | as its method |
+| Server-Sent Events at `/watch` | head | buffer | – | turns | read | client | local |
+| console, metrics and health checks on the client port | head | buffer | – | small | log | client | local |
+| metrics port | head | buffer | – | small | log | metrics | local |
+| peer port | peer | peer | peer | peer | log | peer | – |
+";
+
+/// Returns the cells of a method, without its name.
+fn cells(method: &Method) -> [&'static str; 7] {
+    let service = short_service(method);
+    let read_work = match (service, method.name) {
+        ("KV", "Compact") => "small",
+        ("KV" | "Watch" | "History", _) | ("Lease", "LeaseTimeToLive" | "LeaseLeases") => "turns",
+        ("Maintenance", "Hash" | "HashKV" | "Snapshot" | "Defragment")
+        | ("Introspection", "Top" | "Watchers" | "Diagnostics" | "Leases" | "Queues") => "turns",
+        ("Lock", "Lock") | ("Election", "Campaign" | "Leader" | "Observe") => "turns",
+        ("Auth", "Authenticate") => "login",
+        ("Auth", "UserAdd" | "UserChangePassword") => "root",
+        _ => "small",
+    };
+    let has_large_responses = service == "KV" && method.name != "Compact";
+    let writes =
+        method.audit == Audit::Always && !["Snapshot", "Defragment", "MoveLeader", "Downgrade"].contains(&method.name);
+    [
+        if method.kind.client_streams() { "stream" } else { "message" },
+        if has_large_responses { "response" } else { "buffer" },
+        if writes { "turns" } else { "–" },
+        read_work,
+        match method.audit {
+            Audit::Always => "call",
+            Audit::Reads => "read",
+            Audit::Refusals => "refusal",
+            Audit::Never => "log",
+        },
+        "client",
+        match method.relay {
+            Handling::Local | Handling::Administration | Handling::Range | Handling::Watch | Handling::MemberList => {
+                "local"
+            }
+            Handling::Refused => "refused",
+            Handling::Alarm => "refused if it writes",
+            Handling::Transaction => "forwarded if it writes",
+            _ => "forwarded",
+        },
+    ]
+}
+
+fn short_service(method: &Method) -> &'static str {
+    method.service.rsplit('.').next().unwrap()
+}
+
+/// Returns the table, in which methods with the same bounds share a row.
+fn table() -> String {
+    let mut rows: Vec<([&str; 7], Vec<String>)> = Vec::new();
+    for method in METHODS {
+        let cells = cells(method);
+        let name = match short_service(method) {
+            "Health" => format!("Health.{}", method.name),
+            _ => method.name.to_owned(),
+        };
+        match rows.iter_mut().find(|(known, _)| *known == cells) {
+            Some((_, names)) if names.contains(&name) => {}
+            Some((_, names)) => names.push(name),
+            None => rows.push((cells, vec![name])),
+        }
+    }
+    let rows = rows.iter().map(|(cells, names)| format!("| {} | {} |\n", names.join(", "), cells.join(" | ")));
+    format!("{HEAD}{}{OTHERS}", rows.collect::<String>())
+}
+
+#[test]
+fn the_reference_of_endpoints_is_current() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/design/security.md");
+    let text = std::fs::read_to_string(&path).unwrap();
+    let (before, after) = (text.split_once(BEGIN).unwrap().0, text.split_once(END).unwrap().1);
+    stentor_harness::assert_current(&path, &format!("{before}{BEGIN}\n{}\n{END}{after}", table()));
+}

@@ -1,0 +1,315 @@
+//! Large responses to slow clients: memory is bounded, and other clients are not delayed.
+
+mod client;
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures::future::join_all;
+use h2::Reason;
+use prost::Message;
+use stentor_proto::EtcdError;
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::response_op::Response;
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::harness::{TIMEOUT, TestMember, get, prefixed, put, quick_or_full, refused, until};
+use crate::watch::client::{UNSENT_BYTES, metric};
+use client::{RANGE, RANGE_STREAM, SNAPSHOT, SlowCall, TXN, Taken};
+
+/// Memory budget in these tests.
+const BUDGET: u64 = 4 << 20;
+
+/// Time after which a client that reads nothing has been disconnected.
+const STALLED: Duration = Duration::from_secs(32);
+
+async fn start_member() -> TestMember {
+    TestMember::start(&["--memory-bytes", &(6 * BUDGET).to_string()]).await
+}
+
+/// Starts a member with this number of pairs under "k", each slightly larger than 1 KiB.
+async fn filled(pairs: usize) -> TestMember {
+    let server = start_member().await;
+    fill(&server, "k", pairs, 1024).await;
+    server
+}
+
+async fn fill(server: &TestMember, prefix: &str, pairs: usize, bytes: usize) {
+    let kv = server.kv();
+    let write = |n| {
+        let mut kv = kv.clone();
+        async move { kv.put(put(&format!("{prefix}{n:05}"), vec![b'v'; bytes])).await.unwrap() }
+    };
+    for chunk in 0..pairs.div_ceil(100) {
+        join_all((chunk * 100..pairs.min((chunk + 1) * 100)).map(write)).await;
+    }
+}
+
+fn in_flight(server: &TestMember) -> u64 {
+    server.node.reads.admission().in_flight_bytes()
+}
+
+fn ok() -> Taken {
+    Taken::End("0".to_owned())
+}
+
+/// Lists all pairs in small pieces, with pauses.
+async fn list_slowly(server: &TestMember, path: &str) -> usize {
+    let mut call = SlowCall::begin(server, path, &prefixed("k")).await;
+    loop {
+        match call.take().await {
+            Taken::Data => sleep(Duration::from_millis(10)).await,
+            end => {
+                assert_eq!(end, ok());
+                return call.taken.len();
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_lists_stay_within_the_memory_budget() {
+    const CLIENTS: usize = 30;
+    for path in [RANGE, RANGE_STREAM] {
+        let server = filled(1000).await;
+        let listing = Cell::new(true);
+        let lists = async {
+            let taken = join_all((0..CLIENTS).map(|_| list_slowly(&server, path))).await;
+            listing.set(false);
+            taken
+        };
+        let writes = async {
+            let mut kv = server.kv();
+            let mut puts = 0;
+            let mut most = 0;
+            while listing.get() {
+                let sent = Instant::now();
+                kv.put(put("other", "v")).await.unwrap();
+                // Paused time doesn't advance while tasks are runnable, so the put waited for nothing.
+                assert_eq!(sent.elapsed(), Duration::ZERO);
+                most = in_flight(&server).max(most);
+                puts += 1;
+                sleep(Duration::from_millis(quick_or_full(10, 1))).await;
+            }
+            (puts, most)
+        };
+        let (taken, (puts, most)) = tokio::join!(lists, writes);
+        assert!(taken.iter().all(|bytes| *bytes > 1000 * 1024), "{path}: {taken:?}");
+        assert!(most <= BUDGET + CLIENTS as u64 * (32 << 10) && most > BUDGET / 2, "{path}: {most} bytes in flight");
+        assert!(puts > 100, "{path}: {puts} puts");
+        assert_eq!(in_flight(&server), 0);
+    }
+}
+
+/// Starts a call with a response that needs a large part of the budget, and reads none of it.
+async fn stalled(server: &TestMember, path: &str, request: &impl Message) -> SlowCall {
+    let mut call = SlowCall::begin(server, path, request).await;
+    timeout(Duration::from_secs(1), call.headers()).await.expect("a response that begins");
+    call
+}
+
+fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let success = requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
+    TxnRequest { success, ..TxnRequest::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_counts_with_its_real_size_until_its_client_leaves() {
+    let server = filled(1000).await;
+    server.put("large", vec![b'v'; 100_000]).await;
+    let gets = vec![Request::RequestRange(get("large")); 10];
+    let sorted = RangeRequest { sort_order: 2, sort_target: 2, ..prefixed("k") };
+    let write = Request::RequestPut(put("other", ""));
+    for request in
+        [txn([Request::RequestRange(sorted)]), txn(gets.clone()), txn([Request::RequestTxn(txn(gets)), write])]
+    {
+        let call = stalled(&server, TXN, &request).await;
+        assert!((800_000..1_100_000).contains(&in_flight(&server)), "{}", in_flight(&server));
+        drop(call);
+        until(|| in_flight(&server) == 0).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_transaction_is_served_whatever_the_history_of_its_keys() {
+    let server = start_member().await;
+    fill(&server, "k", 2000, 10).await;
+    for _ in 0..64 {
+        server.put("k00000", vec![b'v'; 100_000]).await;
+    }
+    let response = server.kv().txn(txn([Request::RequestRange(prefixed("k"))])).await.unwrap();
+    assert!((150_000..200_000).contains(&response.get_ref().encoded_len()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_returns_previous_pairs_that_exceed_the_memory() {
+    let server = start_member().await;
+    fill(&server, "k/a", 1000, 10).await;
+    fill(&server, "k/b", 50, 100_000).await;
+    let mut kv = server.kv().max_decoding_message_size(usize::MAX);
+    let expected = kv.range(prefixed("k")).await.unwrap().into_inner().kvs;
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+    let mut response = kv.txn(txn([Request::RequestDeleteRange(delete)])).await.unwrap().into_inner();
+    let Some(Response::ResponseDeleteRange(deleted)) = response.responses.remove(0).response else { panic!() };
+    assert!(deleted.prev_kvs == expected && expected.len() == 1050);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_list_waits_for_slow_readers() {
+    let server = filled(3000).await;
+    let mut slow = Vec::new();
+    for limit in [0, 1900, 900, 400, 200, 0] {
+        slow.push(stalled(&server, RANGE, &RangeRequest { limit, ..prefixed("k") }).await);
+    }
+    slow.push(stalled(&server, TXN, &txn(vec![Request::RequestRange(prefixed("k")); 10])).await);
+    assert!((BUDGET / 2..BUDGET).contains(&in_flight(&server)), "{}", in_flight(&server));
+    let begun = Instant::now();
+    assert_eq!(server.list("k").await.kvs.len(), 3000);
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+    for mut call in slow {
+        assert_eq!(call.finish().await, ok());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn any_number_of_reads_are_served_without_free_memory() {
+    let server = start_member().await;
+    let mut all = server.node.reads.admission().share();
+    all.set(BUDGET as usize);
+    let kv = server.kv();
+    for bytes in [60_000, 140_000] {
+        server.put("large", vec![0; bytes]).await;
+        let read = async |_| {
+            let response = kv.clone().range(get("large")).await.unwrap();
+            assert!(in_flight(&server) <= BUDGET + (32 << 10), "a connection reads one slice at a time");
+            response.get_ref().kvs[0].value.len()
+        };
+        assert_eq!(join_all((0..1100).map(read)).await, [bytes; 1100]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_in_pieces_neither_delays_compaction_nor_suffers_from_it() {
+    let server = filled(3000).await;
+    let expected = server.list("k").await;
+    let mut call = stalled(&server, RANGE, &prefixed("k")).await;
+    let mut endless = stalled(&server, RANGE, &prefixed("k")).await;
+    fill(&server, "k", 3000, 1).await;
+    let physical = CompactionRequest { revision: server.revision(), physical: true };
+    timeout(TIMEOUT, server.kv().compact(physical)).await.unwrap().unwrap();
+    assert_eq!(call.finish().await, ok());
+    assert!(RangeResponse::decode(&call.taken[5..]).unwrap() == expected);
+
+    // The old index isn't kept for ever.
+    let begun = Instant::now();
+    while endless.take().await == Taken::Data {
+        tokio::time::sleep_until(begun + Duration::from_millis(endless.taken.len() as u64 / 4)).await;
+    }
+    assert!((590..700).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+}
+
+/// Returns a valid transaction with 64 times this many operations.
+fn nested(outer: usize) -> TxnRequest {
+    txn(vec![Request::RequestTxn(txn(vec![Request::RequestRange(get("k")); 63])); outer])
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_requests_are_checked_before_they_are_decoded() {
+    let server = TestMember::start(&["--memory-bytes=96MiB", "--bcrypt-cost=4"]).await;
+    let mut kv = server.kv();
+    assert_eq!(kv.txn(nested(64)).await.unwrap().get_ref().responses.len(), 64);
+    let huge = kv.txn(txn(vec![Request::RequestTxn(nested(32)); 32])).await.unwrap_err();
+    assert!(huge.message().contains("too many parts"), "{huge:?}");
+    // After decoding, the empty key would be noticed first.
+    let invalid = txn([Request::RequestRange(get("")), Request::RequestTxn(nested(100))]);
+    refused(kv.txn(invalid.clone()).await, EtcdError::TooManyOps);
+    crate::harness::auth::set_up(server.channel()).await;
+    refused(kv.txn(invalid).await, EtcdError::UserEmpty);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_metric_shows_caches_fill_and_return_their_memory() {
+    let server = filled(500).await;
+    let part = async |name: &str| -> usize {
+        let prefix = format!("stentor_memory_bytes{{part=\"{name}\"}} ");
+        server.http("/metrics").await.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok()).unwrap()
+    };
+    server.list("k").await;
+    assert!(part("cache").await < 30_000);
+    server.list("k").await;
+    assert!(part("cache").await > 400_000 && part("events").await > 400_000);
+    server.put("last", "").await;
+    sleep(Duration::from_secs(241)).await;
+    assert!(part("cache").await == 0 && part("events").await < 10_000 && part("index").await > 500 * 32);
+}
+
+/// An unread snapshot prevents compaction from freeing space, so the store would grow until it rejects writes.
+#[tokio::test(start_paused = true)]
+async fn unread_snapshots_are_aborted() {
+    let server = filled(3000).await;
+    let mut call = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
+    let revision = server.put("k00000", "v").await;
+    server.kv().compact(CompactionRequest { revision, physical: false }).await.unwrap();
+    let finished = || server.node.store().compaction_finished().get() == revision;
+    sleep(Duration::from_secs(20)).await;
+    assert!(!finished());
+    sleep(Duration::from_secs(11)).await;
+    until(finished).await;
+    assert_eq!(call.finish().await, Taken::End("8".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_chunk_of_an_aborted_snapshot_counts_until_it_is_dropped() {
+    let server = filled(3000).await;
+    let call = stalled(&server, SNAPSHOT, &SnapshotRequest {}).await;
+    sleep(Duration::from_secs(20)).await;
+    let held = metric(&server, UNSENT_BYTES);
+    assert!(held > 512 << 10, "{held}");
+    sleep(Duration::from_secs(11)).await;
+    assert_eq!(metric(&server, UNSENT_BYTES), held);
+    drop(call);
+    until(|| metric(&server, UNSENT_BYTES) == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_clients_lose_their_responses() {
+    let server = filled(3000).await;
+    let txn = txn([Request::RequestRange(prefixed("k"))]);
+    for round in 0..3 {
+        let mut first = match round {
+            0 => stalled(&server, RANGE, &prefixed("k")).await,
+            1 => stalled(&server, TXN, &txn).await,
+            // A stream holds no more than one chunk.
+            _ => stalled(&server, RANGE_STREAM, &prefixed("k")).await,
+        };
+        sleep(STALLED).await;
+        assert_eq!(in_flight(&server), 0, "round {round}");
+        // Data in flight still arrives, followed by the reset that gRPC clients map to "resource exhausted".
+        assert_eq!(first.finish().await, Taken::Reset(Reason::ENHANCE_YOUR_CALM), "round {round}");
+        assert!(first.taken.len() < 1 << 20, "{}", first.taken.len());
+    }
+}
+
+/// A slow client may finish as long as it reads some data from time to time.
+#[tokio::test(start_paused = true)]
+async fn slow_clients_are_not_disconnected() {
+    let server = filled(1000).await;
+    for path in [RANGE, RANGE_STREAM] {
+        let mut call = SlowCall::begin(&server, path, &prefixed("k")).await;
+        let mut paused_at = 0;
+        let end = loop {
+            match call.take().await {
+                Taken::Data if call.taken.len() >= paused_at + 32_000 => {
+                    paused_at = call.taken.len();
+                    sleep(Duration::from_secs(9)).await;
+                }
+                Taken::Data => {}
+                end => break end,
+            }
+        };
+        assert_eq!(end, ok(), "{path}");
+    }
+}

@@ -1,0 +1,231 @@
+//! Runs one cell on one server.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use stentor_harness::network::{Mode, Proxy};
+use stentor_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use stentor_proto::etcdserverpb::request_op::Request;
+use stentor_proto::etcdserverpb::{
+    AuthenticateRequest, Compare, LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest,
+};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::cells::{LEASES_PER_CALL, Operation, Shape};
+use super::scattered;
+use super::steps::{self, Watcher};
+use super::tally::{Tally, repeat};
+use crate::load::clients::{Clients, Pace, Until, Writers};
+use crate::load::connection::{Call, Connection, Endpoint, Protocol, framed};
+use crate::load::keys::Keys;
+use crate::load::users::{Administrator, PASSWORD};
+use crate::load::watchers::{Streams, watch_all, watch_key};
+use crate::load::work::{Check, Turn, Work, put};
+use crate::target::Target;
+
+/// Time for which a client beside the load waits for a response: the default of etcdctl.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Writes the keys, and measures an operation. Only a failure of the preparation is an error.
+pub(super) async fn measure(target: &Target, operation: Operation, shape: Shape) -> Result<Tally> {
+    let keys = Keys::new("sweep/", shape.keys);
+    if !matches!(operation, Operation::Scattered(_)) {
+        let writers = Clients::connect(target.endpoints(), if shape.versions > 1 { 256 } else { 32 }).await?;
+        writers.run(&Work::puts(&keys, shape.value_bytes), Until::Count(shape.keys * shape.versions)).await?;
+    }
+    let proxy;
+    let connections = if let Some(rate) = shape.read_rate {
+        proxy = Proxy::start(&target.endpoint().address.to_string())?;
+        proxy.set(Mode::Throttled(rate));
+        let slow = Endpoint { address: proxy.endpoint().parse()?, ..target.endpoint().clone() };
+        // With large windows, the kernel would take whole responses, and the server wouldn't notice a slow reader.
+        Connection::open_many(&[slow], shape.connections, Protocol::GrpcWithSmallWindows).await?
+    } else {
+        Connection::open_many(target.endpoints(), shape.connections, Protocol::Grpc).await?
+    };
+    Scene { target, shape, keys, connections }.run(operation).await
+}
+
+/// Servers that have their keys, and the connections of the clients.
+pub(super) struct Scene<'a> {
+    pub(super) target: &'a Target,
+    pub(super) shape: Shape,
+    keys: Keys,
+    connections: Vec<Connection>,
+}
+
+impl Scene<'_> {
+    async fn run(&self, operation: Operation) -> Result<Tally> {
+        let keys = self.keys.clone();
+        Ok(match operation {
+            Operation::Get => self.call(Work::gets(&keys)).await,
+            Operation::List => self.call(Work::range(keys.all(), keys.count())).await,
+            Operation::Put => self.call(Work::puts(&keys, self.shape.value_bytes)).await,
+            Operation::PutIgnoringValue => {
+                let put = move |number| PutRequest { key: keys.get(number), ignore_value: true, ..Default::default() };
+                self.call(Work::new("KV/Put", move |turn| put(turn.number))).await
+            }
+            Operation::Txn => {
+                self.put_if_present(|keys, number| RangeRequest { key: keys.get(number), ..Default::default() }).await
+            }
+            Operation::TxnOverPrefix => self.put_if_present(|keys, _| keys.all()).await,
+            Operation::Resume => self.resume().await,
+            Operation::Renew { ttl_seconds } => {
+                let count = self.grant(self.shape.calls * LEASES_PER_CALL, ttl_seconds).await?;
+                let client = |connection| async move |_| steps::renew(&connection, count).await;
+                self.repeat(self.connections.iter().cloned().map(client)).await
+            }
+            Operation::Lock => {
+                self.grant(self.clients().count(), 600).await?;
+                let client = |(connection, lease)| async move |_| steps::lock(&connection, lease).await;
+                self.repeat(self.clients().zip(1..).map(client)).await
+            }
+            Operation::Login => self.log_in_beside(0).await?,
+            Operation::LoginBesideOldPasswords => self.log_in_beside(15).await?,
+            Operation::GetAfterEvent => self.get_after_event().await?,
+            Operation::GetBesideFastClient => self.get_beside_fast_client().await,
+            Operation::Bystander { watchers } => self.write_beside(watchers).await?,
+            Operation::Scattered(access) => Box::pin(scattered::measure(self, access)).await?,
+        })
+    }
+
+    /// Returns the connection of each client.
+    pub(super) fn clients(&self) -> impl Iterator<Item = Connection> {
+        self.connections.iter().cycle().take(self.shape.connections * self.shape.calls).cloned()
+    }
+
+    /// [Repeats](repeat) the turns of clients, and measures the CPU time of the servers.
+    pub(super) async fn repeat<C: AsyncFnMut(Turn) -> Result<()> + 'static>(
+        &self,
+        clients: impl IntoIterator<Item = C>,
+    ) -> Tally {
+        match self.target.measure(async { Ok(repeat(self.shape.time, self.shape.rate, clients).await) }).await {
+            Ok((tally, used)) => Tally { cpu: used.server().checked_div(tally.succeeded), ..tally },
+            Err(error) => Tally::of_failure(error),
+        }
+    }
+
+    pub(super) async fn call(&self, work: Work) -> Tally {
+        let client = |connection: Connection| {
+            let work = work.clone();
+            async move |turn| {
+                let response = connection.method(work.method)?.scan((work.request)(turn)).await?;
+                ensure!((work.check)(turn, &response) == Check::Right, "a wrong response: {response:?}");
+                Ok(())
+            }
+        };
+        self.repeat(self.clients().map(client)).await
+    }
+
+    /// Puts each key if the keys of its guard exist.
+    async fn put_if_present(&self, guard: fn(&Keys, u64) -> RangeRequest) -> Tally {
+        let keys = self.keys.clone();
+        let value_bytes = self.shape.value_bytes;
+        let work = Work::new("KV/Txn", move |turn| {
+            let RangeRequest { key, range_end, .. } = guard(&keys, turn.number);
+            let target_union = Some(TargetUnion::Version(0));
+            let exist =
+                Compare { key, range_end, result: CompareResult::Greater.into(), target_union, ..Default::default() };
+            steps::guarded(exist, [Request::RequestPut(put(keys.get(turn.number), value_bytes, turn))])
+        });
+        self.call(work.checked(|_, response| response.succeeded)).await
+    }
+
+    /// Replays the whole history of a tenth of the keys.
+    async fn resume(&self) -> Tally {
+        let watched = self.shape.keys / 10;
+        let events = watched * self.shape.versions;
+        let client = |connection| {
+            let create = WatchCreateRequest { range_end: self.keys.get(watched), ..watch_all(&self.keys, 1) };
+            async move |_| Watcher::open(&connection, create.clone()).await?.expect(events).await
+        };
+        self.repeat(self.clients().map(client)).await
+    }
+
+    /// Grants leases with ids from 1, and returns the last id.
+    async fn grant(&self, count: usize, ttl: i64) -> Result<i64> {
+        let grants =
+            Work::new("Lease/LeaseGrant", move |turn| LeaseGrantRequest { id: turn.number.cast_signed() + 1, ttl });
+        Clients::connect(self.target.endpoints(), 256).await?.run(&grants, Until::Count(count as u64)).await?;
+        Ok(count.try_into()?)
+    }
+
+    /// Logs in, while some programs at the same address retry an old password once a second.
+    async fn log_in_beside(&self, outdated_programs: usize) -> Result<Tally> {
+        let login = |password: &str| AuthenticateRequest { name: "root".into(), password: password.into() };
+        Administrator::create(self.target.endpoint()).await?.enable("root").await?;
+        let mut programs = JoinSet::new();
+        for _ in 0..outdated_programs {
+            let endpoint = self.target.endpoint().clone();
+            programs.spawn_local(async move {
+                while let Ok(call) = Call::connect(&endpoint, "Auth/Authenticate").await {
+                    // The program tries again however this fails.
+                    let _ = timeout(CALL_TIMEOUT, call.send::<()>(&login("old"))).await;
+                    sleep(Duration::from_secs(1)).await;
+                }
+            });
+            sleep(Duration::from_millis(200)).await;
+        }
+        Ok(self.call(Work::new("Auth/Authenticate", move |_| login(PASSWORD))).await)
+    }
+
+    /// Writes unwatched keys, while 16 clients put a key that has `watchers` on one stream of the last member.
+    async fn write_beside(&self, watchers: usize) -> Result<Tally> {
+        let fill = Work::fill(&self.keys);
+        let first = fill.request.clone();
+        let work = Work { request: Arc::new(move |turn| first(Turn { number: 0, ..turn })), ..fill };
+        if watchers == 0 {
+            return Ok(self.call(work).await);
+        }
+        let hot = Keys::new("hot/", 1);
+        let endpoints = self.target.endpoints();
+        let mut streams = Streams::open(&endpoints[endpoints.len() - 1..], 1, 1).await?;
+        streams.create(watchers, |_| watch_key(hot.get(0))).await?;
+        let puts = Work::puts(&hot, self.shape.value_bytes);
+        let flood = Writers::connect(&endpoints[..1], 16, puts, Pace::Closed).await?;
+        let (_, tally) = flood.during(async { Ok(self.call(work).await) }).await?;
+        Ok(tally)
+    }
+
+    async fn get_after_event(&self) -> Result<Tally> {
+        let mut clients = Vec::new();
+        for connection in self.clients() {
+            let mut watcher = Watcher::open(&connection, watch_key("changed".into())).await?;
+            let get = framed(&RangeRequest { key: self.keys.get(0), ..Default::default() });
+            clients.push(async move |_| {
+                watcher.expect(1).await?;
+                ensure!(connection.method("KV/Range")?.scan(get.clone()).await?.pairs == 1, "the key is missing");
+                Ok(())
+            });
+        }
+        let change = PutRequest { key: "changed".into(), ..Default::default() };
+        Call::connect(self.target.endpoint(), "KV/Put").await?.send::<()>(&change).await?;
+        Ok(self.repeat(clients).await)
+    }
+
+    async fn get_beside_fast_client(&self) -> Tally {
+        let mut slow = std::pin::pin!(self.call(Work::gets(&self.keys)));
+        tokio::select! {
+            tally = &mut slow => tally,
+            Err(error) = self.keep_getting() => {
+                let mut tally = slow.await;
+                tally.fail(error);
+                tally
+            }
+        }
+    }
+
+    async fn keep_getting(&self) -> Result<Infallible> {
+        let call = Call::connect(self.target.endpoint(), "KV/Range").await?;
+        let get = framed(&RangeRequest { key: self.keys.get(0), ..Default::default() });
+        loop {
+            timeout(CALL_TIMEOUT, call.scan(get.clone()))
+                .await
+                .context("the fast client got no response in time")??;
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+}

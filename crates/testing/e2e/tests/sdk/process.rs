@@ -1,0 +1,102 @@
+//! The server of the client's tests as a process of Stentor or etcd, with two proxies in front of it.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use stentor_client::{Client, ClientBuilder};
+use stentor_harness::network::{Link, Proxy};
+use stentor_harness::process;
+use stentor_harness::programs::Version;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::common::fixture::{self, Data, Server};
+
+/// Name of the copy of the data directory.
+const COPY: &str = "old-data";
+
+pub(crate) type Fixture = fixture::Fixture<Process>;
+
+impl Fixture {
+    pub(crate) async fn start(binary: &Path) -> Result<Fixture> {
+        Fixture::new(Process::start(binary)?).await
+    }
+}
+
+pub(crate) struct Process {
+    binary: PathBuf,
+    pub(crate) process: process::Server,
+    pub(crate) proxies: [Proxy; 2],
+    endpoint: Endpoint,
+}
+
+impl Process {
+    pub(crate) fn start(binary: &Path) -> Result<Process> {
+        let process = process::Server::start(binary, &[])?;
+        let url = process.endpoint();
+        let proxies = [Proxy::start(&url)?, Proxy::start(&url)?];
+        Ok(Process { binary: binary.to_owned(), process, proxies, endpoint: url.try_into()? })
+    }
+
+    /// Makes the copy that [`Data::RolledBack`] needs.
+    pub(crate) async fn save_data(&mut self) -> Result<()> {
+        self.process.stop().await?;
+        copy_directory(&self.process.data_dir(), &self.process.path(COPY))?;
+        self.process.restart()
+    }
+}
+
+impl Server for Process {
+    fn links(&self) -> [Link; 2] {
+        self.proxies.each_ref().map(|proxy| Link::clone(proxy))
+    }
+
+    fn builder(&self) -> ClientBuilder {
+        Client::builder(self.proxies.iter().map(Proxy::endpoint))
+    }
+
+    fn direct_builder(&self) -> ClientBuilder {
+        Client::builder([self.process.endpoint()])
+    }
+
+    fn channel(&self) -> Channel {
+        self.endpoint.connect_lazy()
+    }
+
+    fn release(&self) -> Result<u64> {
+        let (_, minor, _) = Version::of(&self.binary)?.number;
+        Ok(minor.into())
+    }
+
+    async fn metrics(&self) -> Result<String> {
+        let mut stream = TcpStream::connect(self.process.address()).await?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await?;
+        Ok(text)
+    }
+
+    fn kill(&mut self) {
+        self.process.kill();
+    }
+
+    async fn restart(&mut self, data: Data) -> Result<()> {
+        let directory = self.process.data_dir();
+        match data {
+            Data::Kept => {}
+            Data::RolledBack => {
+                std::fs::remove_dir_all(&directory)?;
+                copy_directory(&self.process.path(COPY), &directory)?;
+            }
+            Data::Lost => std::fs::remove_dir_all(&directory)?,
+        }
+        self.process.restart()
+    }
+}
+
+fn copy_directory(from: &Path, to: &Path) -> Result<()> {
+    ensure!(Command::new("cp").arg("-Rp").args([from, to]).status()?.success(), "can't copy {}", from.display());
+    Ok(())
+}

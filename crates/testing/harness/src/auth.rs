@@ -1,0 +1,54 @@
+//! Users and tokens for tests with authentication.
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+use stentor_proto::authpb::{Permission, permission::Type};
+use stentor_proto::etcdserverpb::auth_client::AuthClient;
+use stentor_proto::etcdserverpb::{
+    AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+    AuthUserGrantRoleRequest, AuthenticateRequest,
+};
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+/// Sends a token with each call.
+#[derive(Clone, Debug)]
+pub struct Token(pub String);
+
+impl Interceptor for Token {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if !self.0.is_empty() {
+            request.metadata_mut().insert("token", self.0.parse().unwrap());
+        }
+        Ok(request)
+    }
+}
+
+/// A channel whose calls have a token.
+pub type Calls = InterceptedService<Channel, Token>;
+
+/// Enables authentication. `root` may do everything; `alice` has the role `app`, which may read and write the keys from
+/// `a` to `c`.
+pub async fn set_up(channel: Channel) {
+    let mut auth = AuthClient::new(channel);
+    for name in ["root", "alice"] {
+        let password = format!("{name}'s");
+        auth.user_add(AuthUserAddRequest { name: name.to_owned(), password, ..Default::default() }).await.unwrap();
+    }
+    auth.role_add(AuthRoleAddRequest { name: "app".to_owned() }).await.unwrap();
+    for (user, role) in [("root", "root"), ("alice", "app")] {
+        let granted = AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
+        auth.user_grant_role(granted).await.unwrap();
+    }
+    let perm = Permission { perm_type: Type::Readwrite.into(), key: "a".into(), range_end: "c".into() };
+    let granted = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm: Some(perm) };
+    auth.role_grant_permission(granted).await.unwrap();
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+}
+
+/// Logs a user in with the password that [`set_up`] has chosen.
+pub async fn log_in(channel: Channel, name: &str) -> Token {
+    let request = AuthenticateRequest { name: name.to_owned(), password: format!("{name}'s") };
+    Token(AuthClient::new(channel).authenticate(request).await.unwrap().into_inner().token)
+}
