@@ -61,7 +61,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         Some(server) => command.arg(server),
         None => {
             command.arg(dist::build(None)?.get("stentor")?);
-            command.args(commit().iter().filter(|_| suite != "sweep").flat_map(|commit| ["--commit", commit]))
+            command.args(commit().iter().flat_map(|commit| ["--commit", commit]))
         }
     };
     if let Some((flag, peer)) = peer {

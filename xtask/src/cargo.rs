@@ -10,6 +10,9 @@ use serde_json::Value;
 
 use crate::{machine, native, protoc};
 
+/// Makes `serve` and `test` compile our crates in the same way.
+pub(crate) const SHARED_PROFILE: &str = "--config=.cargo/xtask.toml";
+
 /// Returns a command for the cargo that runs this program, in the workspace.
 pub(crate) fn cargo() -> Command {
     in_workspace(Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())))
@@ -57,10 +60,24 @@ pub(crate) fn package<'a>(metadata: &'a Value, name: &str) -> Result<&'a Value> 
     packages.find(|package| package["name"] == name).with_context(|| format!("{name} is not in Cargo.lock"))
 }
 
-pub(crate) fn target_dir() -> Result<PathBuf> {
+fn workspace() -> Result<Value> {
     let text = machine::capture(cargo().args(["metadata", "--format-version=1", "--no-deps"]))?;
-    let metadata: Value = serde_json::from_str(&text).context("cargo metadata printed no JSON")?;
-    Ok(metadata["target_directory"].as_str().context("cargo metadata has no target directory")?.into())
+    serde_json::from_str(&text).context("cargo metadata printed no JSON")
+}
+
+pub(crate) fn target_dir() -> Result<PathBuf> {
+    Ok(workspace()?["target_directory"].as_str().context("cargo metadata has no target directory")?.into())
+}
+
+/// Returns the package and the name of each integration test in the workspace.
+pub(crate) fn integration_tests() -> Result<Vec<(String, String)>> {
+    let name = |item: &Value| item["name"].as_str().unwrap_or_default().to_owned();
+    let mut tests = Vec::new();
+    for package in workspace()?["packages"].as_array().into_iter().flatten() {
+        let targets = package["targets"].as_array().into_iter().flatten();
+        tests.extend(targets.filter(|target| target["kind"][0] == "test").map(|test| (name(package), name(test))));
+    }
+    Ok(tests)
 }
 
 /// The workspace's programs that a cargo command has built.
@@ -83,12 +100,7 @@ pub(crate) fn build(profile: &str, packages: &[&str]) -> Result<Programs> {
 ///
 /// The command must not set the message format.
 pub(crate) fn programs_of(command: &mut Command) -> Result<Programs> {
-    programs_with(command, &[])
-}
-
-/// Like [`programs_of`], with arguments that must come last.
-pub(crate) fn programs_with(command: &mut Command, last: &[&str]) -> Result<Programs> {
-    command.arg("--message-format=json-render-diagnostics").args(last).stdout(Stdio::piped());
+    command.arg("--message-format=json-render-diagnostics").stdout(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot start {}", machine::show(command)))?;
     let output = child.stdout.take().context("cargo has no output")?;
     let mut programs = BTreeMap::new();

@@ -54,14 +54,15 @@ fn script(name: &str) -> Command {
 /// Builds stentor and stentorctl, for this machine or for `target`. RocksDB and jemalloc are built by their own
 /// crates, from unchanged sources.
 pub(crate) fn build(target: Option<&str>) -> Result<Programs> {
-    packages::install_build_tools()?;
+    packages::install_libclang()?;
+    packages::install_cxx()?;
     packages::install_programs(&["make"])?;
     let root = machine::workspace_root();
     let mut command = cargo::cargo();
     command.args(["build", "--locked", "--profile=dist", "--bins"]);
     command.args(["--package", "stentor-server", "--package", "stentor-cli"]);
-    // Inside the clone, cargo would set these variables again from `.cargo/native.toml`.
-    command.env_remove(native::ROCKSDB).env_remove(native::JEMALLOC).current_dir(root.join(".."));
+    // No prebuilt library may get in. Inside the clone, cargo would name one again from `.cargo/native.toml`.
+    command.env_remove(native::ROCKSDB).env_remove("JEMALLOC_OVERRIDE").current_dir(root.join(".."));
     command.arg("--manifest-path").arg(root.join("Cargo.toml")).arg("--target-dir").arg(cargo::target_dir()?);
     command.envs(machine::cxx().map(|words| ("CXX", words.join(" "))));
 

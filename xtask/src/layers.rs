@@ -1,11 +1,11 @@
-//! Checks that each crate depends only on the layers below it.
+//! Checks that each crate depends only on the layers below it, and that `serve` and `test` share their builds.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 
 use crate::args::Args;
-use crate::{cargo, machine};
+use crate::{cargo, machine, serve, test};
 
 /// A crate with the features it is built with, and the crates that it must not depend on. Features are written as
 /// `tonic/server`.
@@ -86,26 +86,35 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let faults = LAYERS.iter().map(Layer::faults).collect::<Result<Vec<_>>>()?.concat();
     ensure!(faults.is_empty(), "crates depend on more than their layer allows:\n{}", faults.join("\n"));
     println!("all crates keep to their layers");
+
+    let served = tree(&[&["--edges=normal,build"], &serve::SERVER[..]].concat())?;
+    // Each selected package has a tree of its own. The server's comes first.
+    let served = served.split("\n\n").next().unwrap_or_default();
+    let tested = tree(&test::QUICK_PACKAGES)?;
+    let tested: BTreeSet<&str> = tested.lines().map(without_mark).collect();
+    let unshared: BTreeSet<&str> = served.lines().map(without_mark).filter(|line| !tested.contains(line)).collect();
+    ensure!(
+        unshared.is_empty(),
+        "the quick tests would compile these again with other features; add those in xtask/src/serve.rs: {unshared:#?}"
+    );
     Ok(())
+}
+
+/// Returns a line with the name and the features of each crate that cargo would build with these flags.
+fn tree(flags: &[&str]) -> Result<String> {
+    machine::capture(cargo::cargo().args(["tree", "--locked", "--prefix=none", "--format={p}|{f}"]).args(flags))
+}
+
+/// Removes the mark of a repeated crate from a line of a [`tree`].
+fn without_mark(line: &str) -> &str {
+    line.trim_end_matches(" (*)")
 }
 
 impl Layer {
     fn faults(&self) -> Result<Vec<String>> {
-        let mut tree = cargo::cargo();
-        tree.args([
-            "tree",
-            "--locked",
-            "--edges=normal,build",
-            "--prefix=none",
-            "--format={p}|{f}",
-            "--package",
-            self.package,
-        ]);
-        if !self.default_features {
-            tree.arg("--no-default-features");
-        }
-        let tree = machine::capture(&mut tree)?;
-        let below = below(&tree);
+        let mut flags = vec!["--edges=normal,build", "--package", self.package];
+        flags.extend((!self.default_features).then_some("--no-default-features"));
+        let below = below(&tree(&flags)?);
         let features = if self.default_features { "" } else { " without default features" };
         let fault = |found: &&str| format!("{}{features} depends on {found}", self.package);
         Ok(self.never.iter().filter(|never| below.contains(**never)).map(fault).collect())
@@ -115,10 +124,8 @@ impl Layer {
 /// Returns the crates of a tree, and each of their features as `crate/feature`.
 fn below(tree: &str) -> BTreeSet<String> {
     let mut below = BTreeSet::new();
-    for (package, features) in tree.lines().filter_map(|line| line.split_once('|')) {
+    for (package, features) in tree.lines().filter_map(|line| without_mark(line).split_once('|')) {
         let Some(name) = package.split_whitespace().next() else { continue };
-        // Repeated crates end with `(*)`.
-        let features = features.split_whitespace().next().unwrap_or_default();
         below.extend(features.split(',').map(|feature| format!("{name}/{feature}")));
         below.insert(name.to_owned());
     }

@@ -4,6 +4,7 @@ mod api;
 mod args;
 mod bench;
 mod cargo;
+mod conda;
 mod console;
 mod dist;
 mod e2e;
@@ -45,10 +46,10 @@ const fn task(name: &'static str, about: &'static str, usage: &'static str, run:
 const TASKS: &[Task] = &[
     task("serve", "Build the server, and run it on 127.0.0.1:2379 until Ctrl-C", serve::USAGE, serve::run),
     task(serve::GREET, "", "", serve::greet),
-    task("test", "Run every kind of test, with small counts", test::USAGE, test::run),
+    task("test", "Run the tests; --ci adds the slow ones", test::USAGE, test::run),
     task("dist", "Build the archive, the Debian package and the image for production", dist::DIST, dist::dist),
     task("release", "Build and test everything that a release has, but publish nothing", dist::RELEASE, dist::release),
-    task("native", "Build RocksDB and jemalloc once for this machine, for plain cargo", native::USAGE, native::run),
+    task("native", "Install or build RocksDB once for this machine, for plain cargo", native::USAGE, native::run),
     task("peers", "Install etcd versions and other programs that tests use", peers::USAGE, peers::run),
     task("simulate", "Simulate clusters and clients with random faults", e2e::SIMULATE, e2e::simulate),
     task("interop", "Send the same random requests to Stentor and etcd, and compare", e2e::INTEROP, e2e::interop),

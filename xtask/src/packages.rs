@@ -101,29 +101,23 @@ pub(crate) fn run_as_root(commands: &str) -> Result<()> {
     Ok(())
 }
 
-/// Installs what RocksDB and its bindings need.
-pub(crate) fn install_build_tools() -> Result<()> {
-    // Rust needs Apple's command line tools anyway, which have both.
-    if cfg!(target_os = "macos") {
-        return Ok(());
+/// Installs the library that generates the bindings of RocksDB.
+pub(crate) fn install_libclang() -> Result<()> {
+    // Rust needs Apple's command line tools anyway, which have it.
+    if cfg!(target_os = "macos") || has_libclang() { Ok(()) } else { install(&["libclang-dev"]) }
+}
+
+/// Installs a compiler for RocksDB.
+pub(crate) fn install_cxx() -> Result<()> {
+    if cxx().is_none() {
+        return install(&["clang"]);
     }
-    let mut missing = Vec::new();
-    // If anything has to be installed, the faster compiler comes with it: they share most of their files.
-    let wants_clang = std::env::var_os("CXX").is_none() && on_path("clang++").is_none();
-    if cxx().is_none() || wants_clang && !has_libclang() {
-        missing.push("clang");
-    }
-    if !has_libclang() {
-        missing.push("libclang-dev");
-    }
-    if missing.is_empty() && wants_clang {
-        // Installing it is worth a few seconds, but not a password.
-        if is_root() && install(&["clang"]).is_ok() {
-            return Ok(());
-        }
+    let is_chosen = std::env::var_os("CXX").is_some() || on_path("clang++").is_some();
+    // The faster compiler is worth a few seconds, but not a password.
+    if !is_chosen && (!is_root() || install(&["clang"]).is_err()) {
         println!("note: with clang installed, RocksDB would build twice as fast");
     }
-    install(&missing)
+    Ok(())
 }
 
 fn has_libclang() -> bool {

@@ -15,10 +15,10 @@ pub(crate) const USAGE: &str = "[NAME...]
 
 Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, grpcio, kine, patroni, pgbouncer, pgpool
 and postgresql. etcd 3.6 and 3.7, kine and the Go client are compiled, which needs Go and takes minutes.
-`cargo xtask test` uses all that are installed.";
+`cargo xtask test --ci` uses all that are installed.";
 
 /// The peers that are downloaded in seconds.
-pub(crate) const QUICK: [&str; 3] = ["etcd-3.5", "pgbouncer", POSTGRESQL];
+pub(crate) const DOWNLOADED: [&str; 3] = ["etcd-3.5", "pgbouncer", POSTGRESQL];
 
 const POSTGRESQL: &str = "postgresql";
 

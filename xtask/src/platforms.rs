@@ -33,7 +33,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     let mut targets = TARGETS.to_vec();
     targets.retain(|(target, _)| only.as_deref().is_none_or(|only| only == *target));
     ensure!(!targets.is_empty(), "unsupported target: see --help");
-    packages::install_build_tools()?;
+    packages::install_libclang()?;
     let metadata = cargo::metadata()?;
     targets.into_iter().try_for_each(|(target, selection)| check(&metadata, target, selection))
 }

@@ -1,4 +1,4 @@
-//! Builds and runs the server, with as little waiting as possible before its first answer.
+//! Builds and runs the server, with as little waiting as possible before its first response.
 
 use std::ffi::OsString;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 
 use crate::args::Args;
 use crate::cargo::{self, Programs};
-use crate::native::Libraries;
+use crate::native::RocksDb;
 use crate::progress::Progress;
 use crate::{machine, postgresql};
 
@@ -29,12 +29,25 @@ const DEFAULT_URL: &str = "http://127.0.0.1:2379";
 /// CPU time of a first build. See docs/development/build.md for the measurement.
 const FIRST_BUILD: Duration = Duration::from_secs(700);
 
+/// Selects the server without jemalloc, and with the features that stentorctl and the quick tests enable in its
+/// dependencies. They can then use the crates that were compiled for it. `cargo xtask layers` checks that none is missing.
+pub(crate) const SERVER: [&str; 4] = [
+    "--package=stentor-server",
+    // Isn't built, since it has no library. It enables features in crates that can't be named below.
+    "--package=stentor-simulation",
+    "--no-default-features",
+    "--features=stentor-server/binary,stentor-server/postgres,stentor-client/backup,stentor-client/controller,\
+     stentor-client/dangerous,stentor-client/discovery,stentor-client/history,stentor-client/json,\
+     stentor-proto/serde,stentor-raft/simulation,stentor-watch/rocksdb,rustix/pty,rustix/termios,tokio/fs,tokio/io-std,\
+     tokio/process",
+];
+
 pub(crate) fn run(mut args: Args) -> Result<()> {
     // The installation may ask for a password, so it comes before the long wait.
     let postgresql = args.flag("--postgres").then(postgresql::install).transpose()?;
     let flags = args.rest();
     let programs = cargo::target_dir()?.join("serve");
-    let server = build_server(Progress::new(5, (!programs.exists()).then_some(FIRST_BUILD)))?;
+    let server = build_server(Progress::new(4, (!programs.exists()).then_some(FIRST_BUILD)))?;
 
     let mut command = Command::new(&server);
     let data = if let Some(database) = postgresql.map(postgresql::Local::start).transpose()? {
@@ -68,55 +81,33 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
 }
 
 fn build_server(mut progress: Progress) -> Result<PathBuf> {
-    let libraries = progress.step("installing a compiler and downloading crates", Libraries::prepare)?;
-    // Only the linker needs RocksDB, so it is compiled in the background.
+    let rocksdb = progress.step("installing packages and downloading crates", RocksDb::prepare)?;
+    // Only the linker needs RocksDB, so it is provided in the background.
     std::thread::scope(|scope| {
-        let rocksdb = scope.spawn(|| libraries.build_rocksdb());
-        progress.step("compiling jemalloc", || libraries.build_jemalloc())?;
-        progress.step("compiling the crates", || build(&["--package=stentor-server", "--lib"]))?;
-        progress.step("compiling the rest of RocksDB", || machine::join(rocksdb))
+        let provided = scope.spawn(|| rocksdb.provide());
+        progress.step("compiling the crates", || build(&["--lib"]))?;
+        progress.step("waiting for RocksDB", || machine::join(provided))
     })?;
-    keep(&progress.step("linking the server", link_server)?, "stentor")
+    keep(&progress.step("linking the server", || build(&["--bin=stentor"]))?, "stentor")
 }
 
-/// Copies a program to target/serve, since a build of the tests would replace it.
+/// Copies a program to target/serve, since another build would replace it.
 fn keep(programs: &Programs, name: &str) -> Result<PathBuf> {
     let dir = cargo::target_dir()?.join("serve");
     let path = dir.join(name);
     // A running program can be replaced, but not overwritten.
     let temporary = path.with_extension("tmp");
     std::fs::create_dir_all(&dir)?;
-    std::fs::copy(programs.get(name)?, &temporary).with_context(|| format!("cannot write {}", temporary.display()))?;
+    // The names of unoptimised generic functions are half of the file.
+    machine::run(Command::new("strip").arg("-o").arg(&temporary).arg(programs.get(name)?))?;
     std::fs::rename(temporary, &path)?;
     Ok(path)
 }
 
-fn link_server() -> Result<Programs> {
-    let mut command = command("rustc");
-    command.args(["--package=stentor-server", "--bin=stentor"]);
-    // Every allocation runs code that is compiled with `main`, so this small crate is optimised, unlike its library.
-    let mut flags = vec!["--", "-Copt-level=2"];
-    // Unoptimised generic code has many identical functions, a tenth of the program. Only lld merges them, and Rust
-    // uses it only on this target, if it has its own copy.
-    let libraries = machine::capture(Command::new("rustc").args(["--print", "target-libdir"]))?;
-    let has_lld = PathBuf::from(libraries.trim()).join("../bin/gcc-ld/ld.lld").exists();
-    if has_lld && cfg!(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu")) {
-        flags.push("-Clink-arg=-Wl,--icf=all");
-    }
-    cargo::programs_with(&mut command, &flags)
-}
-
 fn build(selection: &[&str]) -> Result<Programs> {
-    cargo::programs_of(command("build").args(selection))
-}
-
-fn command(verb: &str) -> Command {
-    // With these features, stentorctl and the tests can use the crates that were compiled for the server.
-    let shared = "--features=stentor-client/dangerous,stentor-proto/serde,rustix/pty,rustix/termios,rustix/time,\
-                  tokio/fs,tokio/io-std,tokio/process,tokio/test-util";
     let mut command = cargo::cargo();
-    command.args([verb, "--locked", "--config=.cargo/serve.toml", shared]);
-    command
+    command.args(["build", "--locked", cargo::SHARED_PROFILE]);
+    cargo::programs_of(command.args(SERVER).args(selection))
 }
 
 /// Waits until the server listens, builds stentorctl, and says what to try.
@@ -136,15 +127,9 @@ pub(crate) fn greet(mut args: Args) -> Result<()> {
 
     let dir = cargo::target_dir()?.join("serve");
     if !dir.join("stentorctl").exists() {
-        println!("==> compiling stentorctl (a minute or two); etcdctl and the console work already");
+        println!("==> compiling stentorctl (under a minute); etcdctl and the console work already");
     }
-    // Selecting the server too keeps the features of the shared crates. Only RocksDB must stay out of this program.
-    let server = [
-        "--package=stentor-server",
-        "--no-default-features",
-        "--features=stentor-server/binary,stentor-server/postgres",
-    ];
-    let programs = build(&[&server[..], &["--package=stentor-cli", "--bin=stentorctl", "--quiet"]].concat())?;
+    let programs = build(&["--package=stentor-cli", "--bin=stentorctl", "--quiet"])?;
     keep(&programs, "stentorctl")?;
     let endpoints = if url == DEFAULT_URL { String::new() } else { format!(" --endpoints={url}") };
     println!("Try this in another terminal:\n");

@@ -1,36 +1,35 @@
-//! Builds the libraries in C and C++, RocksDB and jemalloc, once per machine.
+//! Provides RocksDB once per machine.
 //!
-//! Their crates would build them again for each profile and clone, and take several times as long for it. Both crates
-//! accept a prebuilt library through an environment variable, which `.cargo/native.toml` sets for plain cargo too.
-//! These builds are for development only: releases use those of the crates.
+//! librocksdb-sys would compile it again for each profile and clone, for a quarter of an hour. It links a prebuilt
+//! library instead if [`ROCKSDB`] names one, which `.cargo/native.toml` does for plain cargo too. The library is the
+//! first of these that has the version of the bindings:
+//!
+//! 1. The one that the user has named, or that is installed on the system.
+//! 2. The build of conda-forge, if micromamba is on the path.
+//! 3. Our own quick build from [`source`].
+//!
+//! All of this is for development. Releases let librocksdb-sys build it.
 
-mod jemalloc;
-mod rocksdb;
+mod source;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
-pub(crate) use self::rocksdb::cpu_flags;
+pub(crate) use self::source::cpu_flags;
 use crate::args::Args;
-use crate::{cargo, machine, packages, protoc};
+use crate::{cargo, conda, machine, packages, protoc};
 
 pub(crate) const USAGE: &str = "[--stock]
 
-  --stock  Let the crates build their libraries themselves again
+  --stock  Let librocksdb-sys build RocksDB itself again
 
 If ROCKSDB_LIB_DIR names the directory of an installed RocksDB, that one is used.";
 
 /// Makes librocksdb-sys link the library in this directory.
 pub(crate) const ROCKSDB: &str = "ROCKSDB_LIB_DIR";
-/// Makes tikv-jemalloc-sys link this library.
-pub(crate) const JEMALLOC: &str = "JEMALLOC_OVERRIDE";
-
-/// Directory of the libraries in the cache.
-const CACHE: &str = "native";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
     let stock = args.flag("--stock");
@@ -44,107 +43,130 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
     }
 }
 
-/// Builds the libraries if necessary, and makes this clone use them.
+/// Provides RocksDB if necessary, and makes this clone use it.
 pub(crate) fn ensure() -> Result<()> {
-    let libraries = Libraries::prepare()?;
-    let (rocksdb, jemalloc) = machine::both(|| libraries.build_rocksdb(), || libraries.build_jemalloc());
-    rocksdb.and(jemalloc)
+    RocksDb::prepare()?.provide()
 }
 
-/// The sources of the libraries, and their compiler.
-pub(crate) struct Libraries {
-    compiler: Compiler,
-    jemalloc: PathBuf,
-    rocksdb: PathBuf,
+/// The RocksDB that the bindings were written for.
+pub(crate) struct RocksDb {
+    /// Major and minor version, such as `11.8`.
+    version: String,
+    /// The directories of the crates librocksdb-sys and lz4-sys.
+    bindings: PathBuf,
     lz4: PathBuf,
-    /// Parent directory of the results. `None` on other systems than Linux, where the crates build their libraries.
+    /// Where [`provide`](Self::provide) puts the library. `None` if it is installed, or left to librocksdb-sys.
     cache: Option<PathBuf>,
 }
 
-impl Libraries {
-    /// Installs a compiler, downloads all crates, and tells cargo where the libraries will be.
-    pub(crate) fn prepare() -> Result<Libraries> {
-        let (installed, metadata) = machine::both(packages::install_build_tools, cargo::metadata);
+impl RocksDb {
+    /// Installs system packages, downloads all crates, and tells cargo where the library will be.
+    pub(crate) fn prepare() -> Result<RocksDb> {
+        let (installed, metadata) = machine::both(packages::install_libclang, cargo::metadata);
         installed?;
         let metadata = metadata?;
-        let source = |name| {
+        let crate_dir = |name| {
             let manifest = cargo::package(&metadata, name)?["manifest_path"].as_str().map(Path::new);
             manifest.and_then(Path::parent).map(Path::to_path_buf).context("cargo metadata has no manifest path")
         };
-        let libraries = Libraries {
-            compiler: Compiler::new(machine::cxx().context("no C++ compiler found: install clang")?)?,
-            jemalloc: source("tikv-jemalloc-sys")?,
-            rocksdb: source("librocksdb-sys")?,
-            lz4: source("lz4-sys")?,
-            cache: cfg!(target_os = "linux").then_some(machine::cache_dir()?.join(CACHE)),
-        };
-        if let Some(installed) = installed_rocksdb() {
-            libraries.check_version(&installed)?;
-        } else if libraries.cache.is_none() {
+        let bindings = crate_dir("librocksdb-sys")?;
+        let version = version_below(&bindings.join("rocksdb")).context("librocksdb-sys has no version.h")?;
+        let mut rocksdb = RocksDb { version, bindings, lz4: crate_dir("lz4-sys")?, cache: None };
+
+        let library = if let Some(chosen) = chosen_by_user() {
+            rocksdb.check_version(&chosen)?;
+            None
+        } else if let Some(installed) = rocksdb.find_in(&["/usr/local", "/usr", "/opt/homebrew"]) {
+            println!("using RocksDB {} in {}", rocksdb.version, installed.display());
+            Some(installed)
+        } else if cfg!(target_os = "linux") {
+            let cache = rocksdb.cache_dir()?;
+            // The installation may ask for a password, so it comes before the long wait.
+            if !cache.exists() && !conda::is_available() {
+                packages::install_cxx()?;
+            }
+            rocksdb.cache = Some(cache.clone());
+            Some(cache)
+        } else {
             println!("note: cargo builds RocksDB for each profile, unless ROCKSDB_LIB_DIR names an installed one");
-        }
-        libraries.configure_cargo()?;
-        Ok(libraries)
+            None
+        };
+        configure_cargo(library)?;
+        Ok(rocksdb)
     }
 
-    /// Builds jemalloc, which must exist before cargo compiles its crate.
-    pub(crate) fn build_jemalloc(&self) -> Result<()> {
-        let Some(dir) = self.jemalloc_dir() else { return Ok(()) };
-        machine::cached(&dir, |dir| jemalloc::build(&self.jemalloc, &self.compiler, dir))
-    }
-
-    /// Builds RocksDB, which must exist before cargo links a program.
-    pub(crate) fn build_rocksdb(&self) -> Result<()> {
-        let Some(dir) = self.rocksdb_dir() else { return Ok(()) };
-        machine::cached(&dir, |dir| {
-            println!("compiling RocksDB with {}, once for this machine", self.compiler.words.join(" "));
-            rocksdb::build(self, dir)
+    /// Downloads or builds the library, which must exist before cargo links a program.
+    pub(crate) fn provide(&self) -> Result<()> {
+        let Some(cache) = &self.cache else { return Ok(()) };
+        machine::cached(cache, |dir| {
+            if conda::is_available() {
+                let Err(error) = self.take_from_conda(dir, cache) else { return Ok(()) };
+                println!("warning: cannot use the RocksDB of conda-forge: {error:#}");
+                // Cargo may be printing meanwhile, which would hide a prompt for a password.
+                packages::forbid_prompts();
+                packages::install_cxx()?;
+            }
+            source::build(&self.bindings, &self.lz4, dir)
         })
     }
 
-    /// Checks an installed RocksDB. The bindings come from the crate's own header, so the compiler can't notice if a
+    /// Fills `dir`, which will be renamed to `cache`, with the shared library of conda-forge.
+    fn take_from_conda(&self, dir: &Path, cache: &Path) -> Result<()> {
+        // The other variant of the package replaces the allocator.
+        let package = format!("rocksdb={}=*_default", self.version);
+        let prefix = conda::install(&format!("rocksdb-{}", self.version), &[&package, "patchelf"])?;
+        let found = version_below(&prefix).context("the package has no version.h")?;
+        ensure!(found == self.version, "the package has version {found} instead of {}", self.version);
+
+        // A program records the name of each library that it is linked with. If that is an absolute path, the program
+        // runs without LD_LIBRARY_PATH, which would also affect every other program that the tests start.
+        let libraries = prefix.join("lib");
+        let mut patchelf = Command::new(prefix.join("bin/patchelf"));
+        patchelf.arg("--set-soname").arg(cache.join("librocksdb.so")).arg("--set-rpath").arg(&libraries);
+        machine::capture(patchelf.arg("--output").arg(dir.join("librocksdb.so")).arg(libraries.join("librocksdb.so")))?;
+        // The system's C++ library may be missing, or too old for this build.
+        Ok(std::os::unix::fs::symlink(libraries.join("libstdc++.so.6"), dir.join("libstdc++.so"))?)
+    }
+
+    /// Checks the user's RocksDB. The bindings come from the crate's own header, so the compiler can't notice if a
     /// function of the library has other parameters.
-    fn check_version(&self, installed: &Path) -> Result<()> {
-        let wanted = rocksdb_version(&self.rocksdb.join("rocksdb")).context("librocksdb-sys has no version.h")?;
-        match installed.ancestors().find_map(rocksdb_version) {
-            Some(found) if found == wanted => println!("using RocksDB {found} in {}", installed.display()),
+    fn check_version(&self, chosen: &Path) -> Result<()> {
+        let wanted = &self.version;
+        match chosen.ancestors().find_map(version_below) {
+            Some(found) if found == *wanted => println!("using RocksDB {found} in {}", chosen.display()),
             Some(found) => bail!("ROCKSDB_LIB_DIR has RocksDB {found}: install {wanted}, or unset the variable"),
             None => println!("warning: cannot check that ROCKSDB_LIB_DIR has RocksDB {wanted}: there are no headers"),
         }
         Ok(())
     }
 
-    fn jemalloc_dir(&self) -> Option<PathBuf> {
-        self.cache_dir("jemalloc", (self.jemalloc.file_name(), jemalloc::RECIPE))
+    /// Returns the directory of a shared library of this version below one of the prefixes.
+    fn find_in(&self, prefixes: &[impl AsRef<Path>]) -> Option<PathBuf> {
+        let multiarch = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
+        let library = format!("librocksdb{}", std::env::consts::DLL_SUFFIX);
+        let prefixes = prefixes.iter().map(AsRef::as_ref);
+        let fitting = prefixes.filter(|prefix| version_below(prefix).as_ref() == Some(&self.version));
+        let mut dirs = fitting.flat_map(|prefix| [&multiarch, "lib64", "lib"].map(|dir| prefix.join(dir)));
+        dirs.find(|dir| dir.join(&library).exists())
     }
 
-    fn rocksdb_dir(&self) -> Option<PathBuf> {
-        let inputs = (self.rocksdb.file_name(), self.lz4.file_name(), rocksdb::RECIPE);
-        self.cache_dir("rocksdb", inputs).filter(|_| installed_rocksdb().is_none())
-    }
-
-    /// Names a library by everything that it is made from, so that an outdated one is never used.
-    fn cache_dir(&self, name: &str, inputs: impl Hash) -> Option<PathBuf> {
+    /// Names the library by everything that it is made from, so that an outdated one is never used.
+    fn cache_dir(&self) -> Result<PathBuf> {
         let mut hash = DefaultHasher::new();
-        (&self.compiler.version, inputs).hash(&mut hash);
-        Some(self.cache.as_ref()?.join(format!("{name}-{:016x}", hash.finish())))
+        (self.bindings.file_name(), self.lz4.file_name(), source::RECIPE).hash(&mut hash);
+        Ok(machine::cache_dir()?.join(format!("native/rocksdb-{:016x}", hash.finish())))
     }
+}
 
-    fn configure_cargo(&self) -> Result<()> {
-        let variables = [
-            // Without ROCKSDB_STATIC, the linker finds the static library, and rustc doesn't need it before.
-            (ROCKSDB, self.rocksdb_dir()),
-            (JEMALLOC, self.jemalloc_dir().map(|dir| dir.join(jemalloc::LIBRARY))),
-            ("PROTOC", protoc::substitute()),
-        ];
-        let mut text = String::from("# Written by `cargo xtask native`.\n[env]\n");
-        for (name, path) in variables {
-            if let Some(path) = path {
-                text += &format!("{name} = {}\n", serde_json::to_string(&path)?);
-            }
+fn configure_cargo(library: Option<PathBuf>) -> Result<()> {
+    let mut text = String::from("# Written by `cargo xtask native`.\n[env]\n");
+    // Without ROCKSDB_STATIC, the linker finds a static library too, and rustc doesn't need it before.
+    for (name, path) in [(ROCKSDB, library), ("PROTOC", protoc::substitute())] {
+        if let Some(path) = path {
+            text += &format!("{name} = {}\n", serde_json::to_string(&path)?);
         }
-        std::fs::write(cargo_config(), text).context("cannot write .cargo/native.toml")
     }
+    std::fs::write(cargo_config(), text).context("cannot write .cargo/native.toml")
 }
 
 /// Returns the variables in `.cargo/native.toml`.
@@ -158,56 +180,42 @@ fn cargo_config() -> PathBuf {
     machine::workspace_root().join(".cargo/native.toml")
 }
 
-/// Returns the directory of the RocksDB that the user has chosen.
-fn installed_rocksdb() -> Option<PathBuf> {
+/// Returns the directory of the RocksDB that the user has named.
+fn chosen_by_user() -> Option<PathBuf> {
+    let dir = std::env::var(ROCKSDB).ok()?;
     // Cargo also sets the variable for this program, from `.cargo/native.toml`.
-    let is_ours = |dir: &Path| dir.parent().is_some_and(|parent| parent.ends_with(CACHE));
-    std::env::var_os(ROCKSDB).map(PathBuf::from).filter(|dir| !is_ours(dir))
+    let is_ours = variables().iter().any(|(name, value)| name == ROCKSDB && *value == dir);
+    (!is_ours).then(|| dir.into())
 }
 
 /// Returns the version of RocksDB's headers below `prefix`, such as `11.8`.
-fn rocksdb_version(prefix: &Path) -> Option<String> {
+fn version_below(prefix: &Path) -> Option<String> {
     let header = std::fs::read_to_string(prefix.join("include/rocksdb/version.h")).ok()?;
     let number = |name| header.lines().find_map(|line| line.strip_prefix("#define ROCKSDB_")?.strip_prefix(name));
     Some(format!("{}.{}", number("MAJOR ")?, number("MINOR ")?))
 }
 
-/// A compiler for C and C++.
-struct Compiler {
-    /// The command, which may include a launcher: `ccache clang++`.
-    words: Vec<String>,
-    version: String,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl Compiler {
-    fn new(words: Vec<String>) -> Result<Compiler> {
-        let version = machine::capture(Command::new(&words[0]).args(&words[1..]).arg("--version"))?;
-        Ok(Compiler { words, version })
+    #[test]
+    fn an_installed_library_is_used_only_in_the_version_of_the_bindings() {
+        let root = std::env::temp_dir().join(format!("stentor-prefixes-{}", std::process::id()));
+        let install = |minor: u32| {
+            let prefix = root.join(minor.to_string());
+            let header = format!("#define ROCKSDB_MAJOR 11\n#define ROCKSDB_MINOR {minor}\n");
+            std::fs::create_dir_all(prefix.join("include/rocksdb")).unwrap();
+            std::fs::create_dir_all(prefix.join("lib")).unwrap();
+            std::fs::write(prefix.join("include/rocksdb/version.h"), header).unwrap();
+            std::fs::write(prefix.join(format!("lib/librocksdb{}", std::env::consts::DLL_SUFFIX)), "").unwrap();
+            prefix
+        };
+        let (old, fitting) = (install(7), install(8));
+        let rocksdb = RocksDb { version: "11.8".into(), bindings: PathBuf::new(), lz4: PathBuf::new(), cache: None };
+        assert_eq!(rocksdb.find_in(&[&old]), None);
+        assert_eq!(rocksdb.find_in(&[&old, &fitting]), Some(fitting.join("lib")));
+        assert!(rocksdb.check_version(&old.join("lib")).is_err());
+        machine::remove_dir(&root).unwrap();
     }
-
-    /// Returns the command that compiles `file` to `object`.
-    fn compile(&self, file: &Path, object: &Path) -> Command {
-        let mut command = Command::new(&self.words[0]);
-        command.args(&self.words[1..]);
-        if file.extension().is_some_and(|extension| extension == "c") {
-            command.args(["-x", "c"]);
-        }
-        command.args(["-w", "-fPIC", "-ffunction-sections", "-fdata-sections", "-c"]).arg(file).arg("-o").arg(object);
-        command
-    }
-}
-
-/// Runs commands on all cores, in order. Starts no more after a failure.
-fn run_all(commands: Vec<Command>) -> Result<()> {
-    let queue = Mutex::new(commands.into_iter());
-    let queue = || queue.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-    let work = || {
-        let result = std::iter::from_fn(|| queue().next()).try_for_each(|mut command| machine::run(&mut command));
-        queue().by_ref().for_each(drop);
-        result
-    };
-    std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..machine::cores()).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().try_for_each(machine::join)
-    })
 }

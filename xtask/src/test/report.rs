@@ -94,21 +94,21 @@ impl Report {
         self.steps.push(Step { name, seconds: start.elapsed().as_secs(), passed });
     }
 
-    /// Prints the summary. Its last line has the totals.
-    pub(super) fn finish(self) -> Result<()> {
+    /// Prints the summary. Its last line has the totals, and what was `left_to_ci` if this tier leaves something.
+    pub(super) fn finish(self, left_to_ci: Option<&str>) -> Result<()> {
         println!("\n==> summary");
         for Step { name, seconds, passed } in &self.steps {
             println!("{seconds:>6} s  {name}{}", if *passed { "" } else { ": FAILED" });
         }
         let skips = std::fs::read_to_string(&self.skips_file)?;
         let skips: BTreeSet<&str> = skips.lines().collect();
-        skips.iter().for_each(|line| println!("SKIPPED: {line}"));
         let Totals { passed, failed, ignored } = self.totals;
-        let totals = format!(
-            "{} passed, {failed} failed, {} skipped",
-            passed.saturating_sub(skips.len()),
-            ignored + skips.len()
-        );
+        let passed = passed.saturating_sub(skips.len());
+        let mut totals = format!("{passed} passed, {failed} failed, {} skipped", ignored + skips.len());
+        match left_to_ci {
+            Some(left) => totals += &format!("; left to --ci: skipped tests that need other programs, {left}"),
+            None => skips.iter().for_each(|line| println!("SKIPPED: {line}")),
+        }
         ensure!(self.steps.iter().all(|step| step.passed), "{totals}");
         println!("{totals}");
         Ok(())
@@ -175,6 +175,6 @@ mod tests {
         let script = "echo 'a: no etcd' >> $0; echo 'test result: ok. 3 passed; 0 failed'; exit 1";
         let skips = report.skips_file().to_owned();
         report.run_tests("tests", Command::new("sh").args(["-c", script]).arg(skips).env("LC_ALL", "C")).unwrap();
-        assert_eq!(report.finish().unwrap_err().to_string(), "2 passed, 1 failed, 1 skipped");
+        assert_eq!(report.finish(None).unwrap_err().to_string(), "2 passed, 1 failed, 1 skipped");
     }
 }

@@ -7,14 +7,14 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 
 use anyhow::{Context, Result};
 
-use super::{Libraries, run_all};
 use crate::machine;
 
 /// A change of this file causes a new build.
-pub(super) const RECIPE: &str = include_str!("rocksdb.rs");
+pub(super) const RECIPE: &str = include_str!("source.rs");
 
 /// Prefixes of the files that are left out. If the linker reports an undefined symbol of RocksDB, new code calls one of
 /// them: remove it from this list.
@@ -125,9 +125,10 @@ pub(crate) fn cpu_flags(arch: &str) -> &'static [&'static str] {
     }
 }
 
-/// Builds the library in `dir`.
-pub(super) fn build(sources: &Libraries, dir: &Path) -> Result<()> {
-    let root = &sources.rocksdb;
+/// Builds the library in `dir`, from the directories of the crates librocksdb-sys and lz4-sys.
+pub(super) fn build(root: &Path, lz4: &Path, dir: &Path) -> Result<()> {
+    let compiler = machine::cxx().context("no C++ compiler found: install clang")?;
+    println!("compiling RocksDB with {}, once for this machine", compiler.join(" "));
     let list = std::fs::read_to_string(root.join("rocksdb_lib_sources.txt"))
         .context("librocksdb-sys has no list of sources: its layout has changed")?;
     let is_in = |prefixes: &[&str], file: &str| prefixes.iter().any(|prefix| file.starts_with(prefix));
@@ -138,14 +139,14 @@ pub(super) fn build(sources: &Libraries, dir: &Path) -> Result<()> {
 
     let work = dir.join("work");
     std::fs::create_dir(&work)?;
-    let lz4 = sources.lz4.join("liblz4/lib");
+    let lz4 = lz4.join("liblz4/lib");
     let mut commands = Vec::new();
     let mut objects = Vec::new();
     for (files, level) in [(&hot, "-O2"), (&cold, "-O0")] {
         for text in join_files(&root.join("rocksdb"), files)? {
             let unit = work.join(format!("unit{}.cc", objects.len()));
             std::fs::write(&unit, text)?;
-            let mut command = sources.compiler.compile(&unit, &unit.with_extension("o"));
+            let mut command = compile(&compiler, &unit, &unit.with_extension("o"));
             command.arg(level).args(FLAGS).args(cpu_flags(std::env::consts::ARCH));
             for include in [root, &root.join("rocksdb"), &root.join("rocksdb/include"), &lz4] {
                 command.arg("-I").arg(include);
@@ -157,12 +158,12 @@ pub(super) fn build(sources: &Libraries, dir: &Path) -> Result<()> {
     // GNU ld has passed the LZ4 of lz4-sys when it comes to this library. Stentor doesn't use the high compression.
     for (name, level) in [("lz4.c", "-O3"), ("lz4hc.c", "-O0")] {
         let object = work.join(name).with_extension("o");
-        let mut command = sources.compiler.compile(&lz4.join(name), &object);
+        let mut command = compile(&compiler, &lz4.join(name), &object);
         command.arg(level);
         commands.push(command);
         objects.push(object);
     }
-    run_all(commands.iter().map(with_low_priority).collect())?;
+    run_all(commands)?;
 
     // A linker keeps the first copy of an inline function. Linking the units here puts the optimised copies first.
     // The section groups have then done their job, and keeping them would cost GNU ld quadratic time.
@@ -173,11 +174,31 @@ pub(super) fn build(sources: &Libraries, dir: &Path) -> Result<()> {
     machine::remove_dir(&work)
 }
 
-/// Lets the crates that cargo compiles meanwhile go first. They depend on each other, and these commands fill the gaps.
-fn with_low_priority(command: &Command) -> Command {
-    let mut nice = Command::new("nice");
-    nice.arg(command.get_program()).args(command.get_args());
-    nice
+/// Returns the command that compiles `file` to `object`.
+fn compile(compiler: &[String], file: &Path, object: &Path) -> Command {
+    // The crates that cargo compiles meanwhile go first. They depend on each other, and these commands fill the gaps.
+    let mut command = Command::new("nice");
+    command.args(compiler);
+    if file.extension().is_some_and(|extension| extension == "c") {
+        command.args(["-x", "c"]);
+    }
+    command.args(["-w", "-fPIC", "-ffunction-sections", "-fdata-sections", "-c"]).arg(file).arg("-o").arg(object);
+    command
+}
+
+/// Runs commands on all cores, in order. Starts no more after a failure.
+fn run_all(commands: Vec<Command>) -> Result<()> {
+    let queue = Mutex::new(commands.into_iter());
+    let queue = || queue.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let work = || {
+        let result = std::iter::from_fn(|| queue().next()).try_for_each(|mut command| machine::run(&mut command));
+        queue().by_ref().for_each(drop);
+        result
+    };
+    std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..machine::cores()).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().try_for_each(machine::join)
+    })
 }
 
 /// Returns the texts of units of similar size that include the files in order.
