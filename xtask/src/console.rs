@@ -1,4 +1,4 @@
-//! Tests the web console, with Node.js and Chromium.
+//! Tests the web console, with Node.js and Chromium or Firefox.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,13 +11,15 @@ use crate::{e2e, machine, packages};
 /// Oldest major version of Node.js that runs the tests.
 const NODE_VERSION: u32 = 20;
 
-pub(crate) const USAGE: &str = "[--server PATH] [--screenshots] [--install-only]
+pub(crate) const USAGE: &str = "[--server PATH] [--firefox] [--screenshots] [--install-only]
 
+  --firefox       Open the console in Firefox instead of Chromium
   --screenshots   Also replace the pictures in docs/images
   --install-only  Only install Chromium and the npm packages, so that `cargo xtask test --ci` includes these tests";
 
 pub(crate) fn run(mut args: Args) -> Result<()> {
     let server = args.path("--server")?;
+    let firefox = args.flag("--firefox");
     let screenshots = args.flag("--screenshots");
     let install_only = args.flag("--install-only");
     args.finish()?;
@@ -27,6 +29,10 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         return Ok(());
     }
     let mut tests = tools.tests(&server.map_or_else(e2e::server, Ok)?);
+    if firefox {
+        packages::install_programs(&["firefox-esr"])?;
+        tests.env("STENTOR_TEST_FIREFOX", machine::on_path("firefox-esr").context("missing: firefox-esr")?);
+    }
     if screenshots {
         tests.env("STENTOR_SCREENSHOTS", machine::workspace_root().join("docs/images"));
     }

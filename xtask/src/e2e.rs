@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::args::Args;
-use crate::{cargo, machine, native, peers, postgresql};
+use crate::{cargo, dist, machine, native, packages, peers, postgresql};
 
 pub(crate) const SIMULATE: &str =
     "[--seeds N] [--from SEED] [--rollbacks | --relays | --journal [--hide HAZARD]] [--trace]
@@ -36,6 +36,16 @@ pub(crate) const CHAOS: &str = "[--server PATH] [--minutes N] [--seed N] [--post
 
   --postgres  Run the servers on PostgreSQL with a synchronous standby, and make that fail too";
 pub(crate) const SOAK: &str = "[--server PATH] [--minutes N] [--seed N] [--only ATTACK]";
+pub(crate) const ENDURANCE: &str =
+    "[--server PATH] [--minutes N] [--megabytes N] [--values KIND] [--seed N] [--output DIR]
+
+  --server     Server to test, instead of the one that `cargo xtask dist` builds
+  --minutes    120 by default. Faults, compactions and backups keep their share of the time
+  --megabytes  Size of the current values, 1000 by default. TMPDIR must be on a disk with 25 times that
+  --values     incompressible, which is the default, or compressible
+  --output     Directory for the samples, their plot and the logs, instead of target/endurance
+
+Leave the machine idle meanwhile. A short run needs a small store to level off.";
 
 /// The profile of these programs and their servers: optimised, with all assertions.
 const PROFILE: &str = "checked";
@@ -68,6 +78,15 @@ pub(crate) fn chaos(args: Args) -> Result<()> {
 
 pub(crate) fn soak(args: Args) -> Result<()> {
     machine::run(&mut against_server("soak", args)?)
+}
+
+pub(crate) fn endurance(mut args: Args) -> Result<()> {
+    if machine::on_path("gnuplot").is_none() {
+        packages::install(&["gnuplot-nox"])?;
+    }
+    let output = args.path("--output")?.unwrap_or(cargo::target_dir()?.join("endurance"));
+    let server = args.path("--server")?.map_or_else(|| dist::build(None)?.get("stentor"), Ok)?;
+    machine::run(program()?.arg("endurance").arg("--server").arg(server).arg("--output").arg(output).args(args.rest()))
 }
 
 pub(crate) fn failpoints(args: Args) -> Result<()> {

@@ -20,6 +20,9 @@ const PACKAGES: [(&str, &str); 4] = [
     ("registry/generic/registry", ""),
 ];
 
+/// The version of Go that these tests need. Another version downloads it as a module.
+const TOOLCHAIN: &str = "go1.27.3";
+
 pub(crate) const USAGE: &str = "[--server PATH] [--postgres] [FILTER]
 
   --server    Server to test, instead of the one built from this clone; may be etcd 3.7 for comparison
@@ -44,8 +47,7 @@ pub(crate) fn run(mut args: Args) -> Result<()> {
         go.args(["test", "-count=1", "-vet=off", "-run", &filter, "-skip", left_out]);
         go.arg(format!("k8s.io/apiserver/pkg/{package}"));
         go.current_dir(machine::workspace_root().join("crates/testing/e2e/kubernetes"));
-        // An old version of Go must fail instead of downloading another one.
-        go.env("GOTOOLCHAIN", "local").env("STENTOR_TEST_SERVER", &server);
+        go.env("GOTOOLCHAIN", TOOLCHAIN).env("STENTOR_TEST_SERVER", &server);
         // Continue with the other packages after a failure.
         result = machine::run(&mut go).and(result);
     }

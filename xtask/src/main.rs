@@ -56,6 +56,7 @@ const TASKS: &[Task] = &[
     task("crash", "Repeatedly kill the server under load, and check its data", e2e::CRASH, e2e::crash),
     task("chaos", "Run a cluster of three servers with random faults", e2e::CHAOS, e2e::chaos),
     task("soak", "Attack a cluster while a well-behaved client uses it", e2e::SOAK, e2e::soak),
+    task("endurance", "Load a cluster for two hours, and check that it levels off", e2e::ENDURANCE, e2e::endurance),
     task("failpoints", "Crash the server at each of its failpoints", "[--seed N]", e2e::failpoints),
     task("kubernetes", "Run Kubernetes' storage tests; needs Go", kubernetes::USAGE, kubernetes::run),
     task("console", "Test the web console in Chromium; needs Node.js", console::USAGE, console::run),

@@ -26,17 +26,17 @@ const MANAGERS: [Manager; 4] = [
     Manager {
         program: "dnf",
         install: "sudo dnf install",
-        names: &[("libclang-dev", "clang-devel"), ("postgresql", "postgresql-server")],
+        names: &[("gnuplot-nox", "gnuplot"), ("libclang-dev", "clang-devel"), ("postgresql", "postgresql-server")],
     },
     Manager {
         program: "pacman",
         install: "sudo pacman -S --needed",
-        names: &[("libclang-dev", "clang"), ("python3-pip", "python-pip")],
+        names: &[("gnuplot-nox", "gnuplot"), ("libclang-dev", "clang"), ("python3-pip", "python-pip")],
     },
     Manager {
         program: "brew",
         install: "brew install",
-        names: &[("clang", "llvm"), ("libclang-dev", "llvm"), ("python3-pip", "python")],
+        names: &[("clang", "llvm"), ("gnuplot-nox", "gnuplot"), ("libclang-dev", "llvm"), ("python3-pip", "python")],
     },
 ];
 

@@ -9,12 +9,13 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::args::Args;
-use crate::{machine, packages, postgresql};
+use crate::{conda, machine, packages, postgresql};
 
 pub(crate) const USAGE: &str = "[NAME...]
 
-Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, grpcio, kine, patroni, pgbouncer, pgpool
-and postgresql. etcd 3.6 and 3.7, kine and the Go client are compiled, which needs Go and takes minutes.
+Installs all by default: etcd-3.4, etcd-3.5, etcd-3.6, etcd-3.7, go-client, grpcio, kine, kwok, patroni, pgbouncer,
+pgpool and postgresql. etcd 3.6 and 3.7, kine, kwok and the Go client are compiled, which needs Go and takes minutes.
+kwok comes with the control plane of Kubernetes, for which it needs micromamba.
 `cargo xtask test --ci` uses all that are installed.";
 
 /// The peers that are downloaded in seconds.
@@ -54,7 +55,7 @@ const PEERS: &[Peer] = &[
     },
     Peer {
         name: "etcd-3.7",
-        version: "3.7.3",
+        version: "3.7.5",
         install: etcd_from_go,
         files: &[("ETCD_37", "etcd"), ("ETCDCTL_37", "etcdctl"), ("ETCDUTL_37", "etcdutl")],
     },
@@ -62,7 +63,7 @@ const PEERS: &[Peer] = &[
     Peer {
         name: "go-client",
         version: "3.5.0",
-        install: |dir, _| go_build("3.5/client", &dir.join("client")),
+        install: |dir, _| go_build("3.5/client", ".", &dir.join("client")),
         files: &[("GO_CLIENT_35", "client")],
     },
     // The etcd clients for Python are based on it, and most clients for C++, C#, PHP and Ruby use the same core.
@@ -75,9 +76,10 @@ const PEERS: &[Peer] = &[
     Peer {
         name: "kine",
         version: "0.17.8",
-        install: |dir, _| go_build("kine", &dir.join("kine")),
+        install: |dir, _| go_build("kine", ".", &dir.join("kine")),
         files: &[("KINE", "kine")],
     },
+    Peer { name: "kwok", version: "0.8.0", install: |dir, _| kwok(dir), files: &[("KWOK", "")] },
     Peer {
         name: "patroni",
         version: "4.1.5",
@@ -219,9 +221,30 @@ fn etcd_from_pypi(dir: &Path, version: &str) -> Result<()> {
 fn etcd_from_go(dir: &Path, version: &str) -> Result<()> {
     let (release, _patch) = version.rsplit_once('.').context("the version has no patch number")?;
     for program in ["etcd", "etcdctl", "etcdutl"] {
-        go_build(&format!("{release}/{program}"), &dir.join(program))?;
+        go_build(&format!("{release}/{program}"), ".", &dir.join(program))?;
     }
     check_version(dir, version)
+}
+
+/// Builds KWOK, and adds its rules for nodes and pods, and the control plane of Kubernetes.
+fn kwok(dir: &Path) -> Result<()> {
+    // Of KWOK's rules for pods, the general ones are closest to a kubelet.
+    const STAGES: [&str; 5] = [
+        "node/fast/node-initialize",
+        "node/heartbeat-with-lease/node-heartbeat-with-lease",
+        "pod/general/pod-create",
+        "pod/general/pod-ready",
+        "pod/general/pod-delete",
+    ];
+    let kubernetes = conda::install("kubernetes-1.34.3", &["kubernetes-server=1.34.3"])?;
+    for program in ["kube-apiserver", "kube-controller-manager", "kube-scheduler"] {
+        std::os::unix::fs::symlink(kubernetes.join("bin").join(program), dir.join(program))?;
+    }
+    go_build("kwok", "sigs.k8s.io/kwok/cmd/kwok", &dir.join("kwok"))?;
+    let source = machine::capture(go("kwok")?.args(["list", "-m", "-f={{.Dir}}", "sigs.k8s.io/kwok"]))?;
+    let stages = STAGES.map(|name| std::fs::read_to_string(format!("{}/kustomize/stage/{name}.yaml", source.trim())));
+    let stages = stages.into_iter().collect::<Result<Vec<_>, _>>()?;
+    Ok(std::fs::write(dir.join("stages.yaml"), stages.join("---\n"))?)
 }
 
 fn ensure_pip() -> Result<()> {
@@ -238,15 +261,22 @@ fn pip_install(dir: &Path, packages: &[&str]) -> Result<()> {
 }
 
 /// Builds a program of `xtask/peers` from Go modules, at the versions of its go.sum.
-fn go_build(module: &str, program: &Path) -> Result<()> {
+fn go_build(module: &str, package: &str, program: &Path) -> Result<()> {
+    let mut go = go(module)?;
+    go.args(["build", "-trimpath", "-mod=readonly", "-o"]).arg(program).arg(package);
+    machine::capture(&mut go).map(drop)
+}
+
+/// Returns the command `go` in a module of `xtask/peers`.
+fn go(module: &str) -> Result<Command> {
     if machine::on_path("go").is_none() {
         bail!("Go is not installed");
     }
     let mut go = Command::new("go");
-    go.args(["build", "-trimpath", "-mod=readonly", "-o"]).arg(program).arg(".");
-    // An old version of Go must fail instead of downloading another one.
     go.current_dir(machine::workspace_root().join("xtask/peers").join(module));
-    machine::capture(go.env("GOTOOLCHAIN", "local").env("CGO_ENABLED", "0")).map(drop)
+    // An old version of Go must fail instead of downloading another one.
+    go.env("GOTOOLCHAIN", "local").env("CGO_ENABLED", "0");
+    Ok(go)
 }
 
 /// Moves both programs and makes them executable.

@@ -350,7 +350,11 @@ impl Session {
 
     /// Returns the file with the certificate of this client, if it uses one.
     pub(crate) fn certificate(&self) -> Option<&str> {
-        Some(self.tls.cert.as_str()).filter(|file| !file.is_empty() && self.tls.of(&self.endpoints).is_some())
+        Some(self.tls.cert.as_str()).filter(|file| !file.is_empty() && self.uses_tls())
+    }
+
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.tls.of(&self.endpoints).is_some()
     }
 
     /// Returns these settings without a password or token.

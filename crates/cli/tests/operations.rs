@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 
 use serde_json::Value;
-use stentor_harness::process::{Run, Server, Signal, to_text};
+use stentor_harness::process::{Peer, Run, Server, Signal, free_port, to_text};
 use stentor_harness::programs;
 
 use crate::harness::{Tool, stentor, two_stentors};
@@ -77,6 +77,37 @@ fn certificates_enable_authentication_and_are_renewed_without_a_restart() {
     assert_found(&doctor(&endpoint, &flags), &expiring[2..]);
     ok("", &format!("cert renew --dir {dir}"));
     assert_found(&doctor(&endpoint, &flags), &[]);
+}
+
+#[test]
+fn a_revoked_certificate_is_refused_and_its_successor_is_accepted() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().display();
+    ok("", &format!("cert ca --dir {dir} --members m --clients root,app"));
+    ok("", &format!("cert revoke app --dir {dir}"));
+    let flags = [&*format!("--cert-dir={dir}/m")];
+    let encrypt = |server: &mut Server| {
+        server.https = true;
+        server.peer = Some(Peer::alone("m", &format!("https://127.0.0.1:{}", free_port())));
+    };
+    let mut server = Server::start_with(programs::stentor(), &flags, encrypt).unwrap();
+    let endpoint = server.address();
+    let put = |user: &str| ours(&endpoint, &format!("put a 1 --cert-dir {dir}/{user}"));
+    assert_eq!(put("root").code, 0);
+    assert_ne!(put("app").code, 0);
+    server.wait_for_log("revoked").unwrap();
+    ok("", &format!("cert renew app --dir {dir}"));
+    assert_eq!(put("app").code, 0);
+}
+
+#[test]
+fn the_memory_check_uses_tls() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().display();
+    ok("", &format!("cert ca --dir {dir} --members m --clients root"));
+    let server = start_with_tls(temp.path(), true);
+    let report = ok(&server.address(), &format!("check datascale --cert-dir {dir}/root"));
+    assert!(report.contains("PASS: Approximate system memory used : "), "{report}");
 }
 
 #[test]

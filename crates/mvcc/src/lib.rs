@@ -9,8 +9,8 @@
 //! above a few MiB or more than some tens of millions of keys: the keys are held in memory, at about 100 bytes for a
 //! key of 42 bytes.
 //!
-//! It runs no background threads: the caller reclaims compacted space with [`Store::compact_step`]. The crate
-//! `stentor-watch` does that for you, and adds watches and a simpler interface.
+//! It runs no background threads: the caller reclaims compacted space with [`Store::compact_step`] and
+//! [`Store::shrink_files`]. The crate `stentor-watch` does that for you, and adds watches and a simpler interface.
 //!
 //! To this crate, a lease is only a number attached to keys. Applications can keep their own data in the same store,
 //! such as a table of leases, and change it in the same atomic batches: see [`Extension`] and [`Store::write`].

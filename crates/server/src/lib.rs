@@ -36,7 +36,7 @@
 //! The default features build the program. A library needs fewer:
 //!
 //! ```toml
-//! stentor-server = { version = "0.1", default-features = false, features = ["rocksdb"] }
+//! stentor-server = { path = "../stentor/crates/server", default-features = false, features = ["rocksdb"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 //!
@@ -59,9 +59,8 @@
 //!
 //! - **Logs** are [`tracing`] events, which go to the global subscriber. Install one: some problems, such as a nearly
 //!   full disk or a member that doesn't respond, show up there first.
-//! - **File descriptors:** each server accepts as many connections as the limit of the process allows, regardless of
-//!   what the rest of the program needs.
-//! - **Permissions:** a data directory that the server creates is private. If you create it, make it so.
+//! - **File descriptors:** each server takes at most half of those that the process may open, or
+//!   [as many as you say](ServerBuilder::max_open_files).
 //! - **RocksDB** has background threads that all stores share. They stay idle after the last server has stopped.
 //! - **Panics** of a server's background tasks stop that server, and [`Server::stopped`] reports them.
 

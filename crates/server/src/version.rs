@@ -2,7 +2,7 @@
 
 /// Compatible etcd version, as reported by Status, /version and `--version`: only digits and dots, since clients parse
 /// it to enable features.
-pub(crate) const ETCD_VERSION: &str = "3.7.3";
+pub(crate) const ETCD_VERSION: &str = "3.7.5";
 
 /// Version of the cluster: [`ETCD_VERSION`] without its last number.
 pub(crate) const CLUSTER_VERSION: &str = "3.7";

@@ -26,10 +26,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
+use http_body_util::{BodyExt as _, Limited};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::AuthenticateRequest;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status};
+use tower::ServiceExt as _;
 use tracing::Instrument as _;
 
 use crate::transport::grpc::{self, AnyRequest};
@@ -116,6 +118,25 @@ impl Client {
     pub async fn call<Q: Unary>(&self, request: Q) -> Result<Q::Response> {
         let response = self.exchange(Q::PATH, request.encoded_len(), Arc::new(request)).await?;
         grpc::decode(response).map_err(|status| self.error(&status))
+    }
+
+    /// Fetches `/metrics` over this connection, within the call timeout. Without TLS, etcd serves only gRPC on it.
+    ///
+    /// # Errors
+    /// See [`Error`]. A response with another HTTP status than 200 is an [`Error::Server`].
+    pub async fn metrics(&self) -> Result<Bytes> {
+        let fetch = async {
+            let mut request = http::Request::new(tonic::body::Body::empty());
+            *request.uri_mut() = http::Uri::from_static("/metrics");
+            let response = self.opened.channel.clone().oneshot(request).await;
+            let response = response.map_err(|error| Status::from_error(error.into()))?;
+            if response.status() != http::StatusCode::OK {
+                return Err(Status::unknown(format!("/metrics has the status {}", response.status())));
+            }
+            let body = Limited::new(response.into_body(), self.max_response_bytes).collect().await;
+            Ok(body.map_err(Status::from_error)?.to_bytes())
+        };
+        self.in_time(fetch).await
     }
 
     fn exchange(&self, path: &'static str, bytes: usize, request: Arc<dyn AnyRequest>) -> BoxFuture<'_, Result<Bytes>> {

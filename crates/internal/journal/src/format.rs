@@ -66,6 +66,9 @@ pub struct Summary {
     /// True if it is a backup whose revisions must be bumped.
     #[prost(bool, tag = "3")]
     pub needs_bump: bool,
+    /// Its cluster version. Older members can't read it.
+    #[prost(uint32, tag = "4")]
+    pub cluster_version: u32,
 }
 
 /// A request or a response from one member to another. They are [sent](crate::Database::send_and_receive) in batches,

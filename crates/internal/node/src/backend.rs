@@ -63,8 +63,8 @@ pub(crate) trait Backend: Subscriber + Any {
         Box::pin(stream::empty())
     }
 
-    /// Reports that the store was flushed, so that a local log can delete entries.
-    fn flushed(&self) {}
+    /// Lets a local log delete the entries that it no longer needs, because the store was flushed or has shrunk.
+    fn purge_log(&self) {}
 
     /// Returns why there is no leader, unless the reason is a missing majority.
     fn outage(&self) -> Option<String> {

@@ -105,6 +105,7 @@ impl Node {
         metrics.mvcc.db_total_size_in_bytes.set(used as i64);
         metrics.mvcc.db_total_size_in_use_in_bytes.set(used as i64);
         metrics.server.quota_bytes_left.set(i64::try_from(self.local.settings.quota.left(used)).unwrap_or(i64::MAX));
+        metrics.server.cluster_version.set(view.version().into());
         metrics.server.is_learner.set(self.local.is_learner().into());
         metrics.server.disk_unwritable.set(self.writes.blocker().is_some().into());
         // If the size can't be read, the gauge keeps its value.

@@ -91,7 +91,7 @@ impl Settings {
         usize::try_from(ticks.max(2)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the size in bytes up to which the log keeps entries for members that lag, unless the store is larger. A
+    /// Returns the size in bytes up to which the log keeps entries that a follower lacks, unless the store is larger. A
     /// small quota suggests a small disk.
     pub(crate) fn catch_up_bytes(&self) -> u64 {
         const MAX_BYTES: u64 = 1 << 30;
@@ -213,6 +213,8 @@ pub struct JwtSettings {
     pub private_key: Option<Key>,
     /// Lifetime of a token.
     pub ttl: Duration,
+    /// Name that tokens must have in their claim `aud`. Without it, the claim is ignored.
+    pub audience: Option<String>,
 }
 
 /// Content of a key file. Hidden in debug output.

@@ -11,7 +11,7 @@
 //!    space, it doesn't wait for that: the log has the rest.
 //! 3. All others have nothing to finish. The engine is interrupted, so that none of them blocks for long:
 //!    - `compaction` reclaims space, `auto-compaction` compacts history by itself, and `space-alarm` disarms the alarm
-//!      once there is space again.
+//!      once there is space again. `shrink` returns that space to the file system.
 //!    - `archive` copies compacted history before its space is reclaimed, if it is kept.
 //!    - `checkpoints` flushes the store and saves the key index.
 //!    - `leases` revokes expired leases, and `lease-checkpoints` records how much time the others have left.
@@ -217,6 +217,7 @@ impl Node {
                 compacted.clone(),
                 accounts_changed.clone(),
                 Arc::new(cluster::AccessNotice),
+                Arc::new(cluster::VersionNotice(store.version().into())),
             ],
             blocking_monitor: environment.workers.blocking_monitor()?,
             stop: stop.clone(),
@@ -309,6 +310,8 @@ impl Node {
         let mut running = vec![
             workers.spawn("compaction", compactor.clone().run(stop.clone()))?,
             workers.spawn("checkpoints", flush::run(local.clone(), backend.clone(), received, stop.clone()))?,
+            // Like `scrub`, this task must not be dropped.
+            Workers::Tasks.spawn("shrink", compactor.clone().shrink_files(backend.clone(), stop.clone()))?,
         ];
         for (name, task) in tasks {
             running.push(Workers::Tasks.spawn(name, until_stopped(task, stop.clone()))?);

@@ -244,7 +244,10 @@ pub(crate) fn change(group: &mut Group<'_>, request: &MemberChange) -> Result<Ap
         alarm::reassign(group);
     }
     lineage::begin_first(group, request.lineage_id);
-    version::raise(group);
+    // A member that departs may only be restarting, and must be able to come back with the same release.
+    if !matches!(request.change, Some(Change::Depart(_))) {
+        version::raise(group);
+    }
     Ok(ApplyResponse::Members(all))
 }
 

@@ -3,7 +3,7 @@
 //! To add a kind of entry or record, raise [`SUPPORTED`], and give the kind that version in
 //! [`log_entry::introduced_in`](stentor_proto::log_entry::introduced_in) or in this module's `introduced_in`.
 //! Until the cluster version has risen, a new program must write the same records as the old one, or their running
-//! checksums would differ.
+//! checksums would differ. xtask/release/tests/upgrade/next.patch is a complete example.
 
 use stentor_mvcc::Error;
 use stentor_mvcc::engine::{Engine, Family};

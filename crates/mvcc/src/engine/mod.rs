@@ -220,4 +220,13 @@ pub trait Engine: Read + 'static {
     /// # Errors
     /// Returns [`EngineError::Io`] if the sizes can't be determined.
     fn sizes(&self) -> Result<Sizes, EngineError>;
+
+    /// Returns the size of history's values before compression, including deleted ones that still take space. May read
+    /// a little of every file, while writes wait.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Engine::sizes`].
+    fn uncompressed_history_bytes(&self) -> Result<u64, EngineError> {
+        Ok(self.sizes()?.total)
+    }
 }

@@ -8,11 +8,13 @@
 //!
 //! The only state is the position of the scan, and repeating a part has no effect, so the work can resume after a
 //! crash.
+//!
+//! Deleted records stay in the engine's files as *garbage*, until it merges the files. [`Store::shrink_files`] bounds that.
 
 use std::{mem, thread};
 
-use parking_lot::MutexGuard;
 use stentor_proto::Revision;
+use tracing::info;
 
 use super::index_checkpoint::replay_cost;
 use super::scanned_sizes::ScannedSizes;
@@ -66,7 +68,8 @@ pub(crate) struct Compactor {
     scanned: ScannedSizes,
     /// `None` while there is nothing to reclaim.
     pace: Option<Pace>,
-    deleted_bytes: u64,
+    /// Upper bound for the garbage in the engine's files, in bytes.
+    garbage: u64,
     /// The space reserved for watches from the revision that is being finished, as far as it is counted.
     retained: Option<Retained>,
     /// True once the space reserved for watches from the finished revision is known exactly.
@@ -75,12 +78,8 @@ pub(crate) struct Compactor {
     held: Revision,
 }
 
-/// Minimum amount of freed space after which the engine compacts its files.
-const RECLAIM_BYTES: u64 = 32 << 20;
-
-/// Size of the engine's files, in percent of the history that is left, above which all older ones are rewritten after a
-/// compaction. Under steady writes the engine stays below this by itself.
-const MAX_DISK_PERCENT: u64 = 150;
+/// Bytes of garbage that are never worth a rewrite, however small the store is.
+const MIN_GARBAGE: u64 = 32 << 20;
 
 /// Approximate maximum bytes that a step holds in memory.
 const STEP_BYTES: usize = 8 << 20;
@@ -126,7 +125,7 @@ impl Pace {
 
 impl Compactor {
     pub(crate) fn resume_at(finished: Revision, is_counted: bool) -> Compactor {
-        Compactor { finished, is_counted, held: Revision::MAX, ..Compactor::default() }
+        Compactor { finished, is_counted, held: Revision::MAX, garbage: u64::MAX, ..Compactor::default() }
     }
 
     /// Continues with the compactor of other content of the store. Held history remains held.
@@ -166,7 +165,7 @@ impl<E: Extension> Store<E> {
             }
             // Counts the changes that opening the store has skipped.
             let finished = compactor.finished;
-            return self.finish_compaction(compactor, view, finished);
+            return self.finish_compaction(&mut compactor, &view, finished);
         };
         let start = ChangeId { revision: compactor.finished, sub: 0 };
         let (target, from) = *compactor.current.get_or_insert((compacted, start));
@@ -197,7 +196,7 @@ impl<E: Extension> Store<E> {
                 compactor.pace = None;
                 return Ok(CompactionStep::Waiting);
             }
-            return self.finish_compaction(compactor, view, target);
+            return self.finish_compaction(&mut compactor, &view, target);
         };
         let next = last.id.next();
         // A failed step drops the sizes: when it is repeated, some of these records are already gone.
@@ -237,7 +236,7 @@ impl<E: Extension> Store<E> {
             failpoints::AFTER_COMPACTION_STEP.hit();
             obsolete.iter().for_each(|(id, _)| scanned.remove(*id));
             deleted += obsolete.len();
-            compactor.deleted_bytes += obsolete.iter().map(|(_, bytes)| bytes).sum::<u64>();
+            compactor.garbage = compactor.garbage.saturating_add(obsolete.iter().map(|(_, bytes)| bytes).sum());
         }
         // Advance only after all deletions. A failed step is repeated, since no later pass scans these records.
         compactor.current = Some((target, next));
@@ -255,14 +254,12 @@ impl<E: Extension> Store<E> {
 
     fn finish_compaction(
         &self,
-        mut compactor: MutexGuard<'_, Compactor>,
-        view: View,
+        compactor: &mut Compactor,
+        view: &View,
         target: Revision,
     ) -> Result<CompactionStep, Error> {
-        let engine = view.state().engine.clone();
-        let logical_bytes = view.logical_bytes();
         let counted = compactor.retained.take().filter(|counted| counted.next.revision == target);
-        let retained = counted.unwrap_or(Retained::new(target)).count(&view, &compactor.scanned, RETAINED_PER_STEP)?;
+        let retained = counted.unwrap_or(Retained::new(target)).count(view, &compactor.scanned, RETAINED_PER_STEP)?;
         if !retained.is_all {
             compactor.retained = Some(retained);
             return Ok(CompactionStep::Worked { scanned: RETAINED_PER_STEP, deleted: 0, lead: CompactionLead::Ahead });
@@ -276,18 +273,37 @@ impl<E: Extension> Store<E> {
         compactor.is_counted = true;
         compactor.current = None;
         compactor.pace = None;
-        if compactor.deleted_bytes >= RECLAIM_BYTES.max(logical_bytes / 4) {
-            compactor.deleted_bytes = 0;
-            // This can take minutes. A received store would wait for the lock, and the view would keep a copy of the index.
-            drop((compactor, view));
-            if engine.sizes()?.total > logical_bytes.saturating_mul(MAX_DISK_PERCENT) / 100 {
-                engine.reclaim(Family::History, Some(&ChangeId::from(target).to_bytes()))?;
-            } else {
-                // The engine rewrites only the files with enough garbage, once it has the deletions on disk.
-                engine.flush()?;
-            }
-        }
         Ok(CompactionStep::Finished(target))
+    }
+
+    /// Rewrites the engine's files if their garbage exceeds half of the data, both counted before compression. Call it
+    /// after [`CompactionStep::Finished`]. It can take minutes, during which other threads can write and compact.
+    ///
+    /// The engine usually stays below that limit by itself. But it only estimates what a deletion frees, from the
+    /// average size of a value, and it merges nothing while nothing is written.
+    ///
+    /// # Errors
+    /// Returns an error if the storage engine fails. The next call tries again.
+    pub fn shrink_files(&self) -> Result<(), Error> {
+        let mut compactor = self.compactor.lock();
+        let view = self.view();
+        let engine = view.state().engine.clone();
+        // With half, a rewrite writes at most two bytes for each one that it frees.
+        let limit = (view.logical_bytes() / 2).max(MIN_GARBAGE);
+        if compactor.garbage > limit {
+            // The result is too high if records name long users. What was deleted keeps that from causing rewrites.
+            let measured = engine.uncompressed_history_bytes()?.saturating_sub(view.logical_bytes());
+            compactor.garbage = compactor.garbage.min(measured);
+        }
+        if compactor.garbage <= limit {
+            return Ok(());
+        }
+        let garbage_bytes = mem::take(&mut compactor.garbage);
+        info!(garbage_bytes, "rewriting files to free their space");
+        let end = ChangeId::from(view.compacted().unwrap_or_default()).to_bytes();
+        // The view would keep a copy of the index, and later compactions would wait for it.
+        drop((compactor, view));
+        Ok(engine.reclaim(Family::History, Some(&end)).inspect_err(|_| self.compactor.lock().garbage = u64::MAX)?)
     }
 
     /// Reclaims all space of compacted history, for programs without a background task. Returns only after all
@@ -300,7 +316,8 @@ impl<E: Extension> Store<E> {
             match self.compact_step(1000)? {
                 CompactionStep::Idle => return Ok(()),
                 CompactionStep::Waiting => std::thread::yield_now(),
-                CompactionStep::Worked { .. } | CompactionStep::Finished(_) => {}
+                CompactionStep::Worked { .. } => {}
+                CompactionStep::Finished(_) => self.shrink_files()?,
             }
         }
     }

@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::response::IntoResponse;
 use axum::routing::{any, get};
 use http::header::CONTENT_TYPE;
-use http::{Request, Response, StatusCode};
+use http::{Request, Response, StatusCode, Version};
 use stentor_node::{Node, Received, peer_service};
 use stentor_state::View;
 use stentor_transport::{App, ClientId};
@@ -32,8 +32,11 @@ async fn refuse_client() -> Response<Body> {
 /// Refuses the requests with which a member of etcd looks for its peers.
 async fn refuse_etcd(request: Request<Body>) -> (StatusCode, &'static str) {
     const MIXED: &str = "a member of etcd tries to connect, but etcd and Stentor can't be mixed in one cluster";
-    let from = request.extensions().get::<ClientId>().copied().unwrap_or_default().peer();
-    tracing::warn!(%from, "{MIXED}");
+    // Stentor sends this request too, to find out whether a member is etcd. Unlike etcd, it uses HTTP/1.0.
+    if request.version() != Version::HTTP_10 {
+        let from = request.extensions().get::<ClientId>().copied().unwrap_or_default().peer();
+        tracing::warn!(%from, "{MIXED}");
+    }
     (StatusCode::NOT_IMPLEMENTED, MIXED)
 }
 

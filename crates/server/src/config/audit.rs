@@ -17,7 +17,7 @@ pub struct AuditConfig {
     pub path: PathBuf,
     /// Also records successful reads.
     pub reads: bool,
-    /// Refuses writes while the file can't be written.
+    /// Syncs lines before responding, and refuses writes while the file can't be written.
     pub is_required: bool,
     /// Time without progress after which calls no longer wait for the disk.
     pub stuck_time: Duration,

@@ -15,8 +15,8 @@ use super::flags::Effect;
 use super::gates::Gates;
 use super::values::{Values, list, parse_bool, parse_duration};
 use super::{
-    Config, ConsoleConfig, InitialClusterState, LogConfig, MetricsLevel, access, audit, corruption, memory, snapshots,
-    tls, tokens,
+    Config, ConsoleConfig, DescriptorShare, InitialClusterState, LogConfig, MetricsLevel, access, audit, corruption,
+    memory, snapshots, tls, tokens,
 };
 
 /// Quota unless another is set, or if it is set to 0.
@@ -111,6 +111,7 @@ pub(crate) fn build(values: &Values, warnings: &mut Vec<String>) -> Result<Confi
             ],
         )?,
         wait_cluster_ready_timeout: values.duration("experimental-wait-cluster-ready-timeout"),
+        descriptors: DescriptorShare::All,
         max_concurrent_streams: bounded(values, "max-concurrent-streams")?,
         keepalive: keepalive(values),
         snapshots,

@@ -27,6 +27,13 @@ pub(super) fn derive(values: &mut Values) -> Result<(), ConfigError> {
             fill(values, &format!("{side}{flag}"), &directory.join(file).to_string_lossy());
         }
     }
+    let revoked = directory.join("ca.crl");
+    // If it is unknown whether the list exists, reading it will tell why.
+    if revoked.try_exists().unwrap_or(true) {
+        for flag in ["client-crl-file", "peer-crl-file"] {
+            fill(values, flag, &revoked.to_string_lossy());
+        }
+    }
     fill(values, "client-cert-auth", "true");
     if !values.has("peer-cert-allowed-hostname") {
         fill(values, "peer-cert-allowed-cn", MEMBER_NAME);
@@ -185,6 +192,20 @@ mod tests {
             assert!(error.contains(says), "{error}");
         }
         assert_eq!(load(&both, &[CLUSTER, "--name=b"]).unwrap().node.name, "b");
+    }
+
+    #[test]
+    fn a_list_of_revoked_certificates_applies_to_both_ports() {
+        let directory = tempfile::tempdir().unwrap();
+        Authority::new().sign(MEMBER_NAME, &["x"]).write(directory.path(), "tls");
+        let lists = || {
+            let (config, _) = run(&[&format!("--cert-dir={}", directory.path().display())], &[]).unwrap();
+            [config.client_tls, config.peer_tls].map(|tls| tls.unwrap().crl)
+        };
+        assert_eq!(lists(), [None, None]);
+        let list = directory.path().join("ca.crl");
+        std::fs::write(&list, "").unwrap();
+        assert_eq!(lists(), [Some(list.clone()), Some(list)]);
     }
 
     #[test]

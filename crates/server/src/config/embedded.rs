@@ -13,7 +13,7 @@ use super::args::{Asked, read_args};
 use super::bootstrap::{self, KnowsMembers};
 use super::error::{ConfigError, usage};
 use super::values::{Values, is_everywhere, list};
-use super::{Config, build, cert_dir, file, journal, relay, secrets};
+use super::{Config, DescriptorShare, build, cert_dir, file, journal, relay, secrets};
 
 /// The client URL of a member without sockets. It needs one, since that tells the others that it has started before.
 const NOWHERE: &str = "http://localhost:0";
@@ -24,6 +24,7 @@ pub(crate) struct Embedding {
     /// Command lines, of which later ones take precedence.
     pub(crate) flags: Vec<Vec<String>>,
     pub(crate) is_in_memory: bool,
+    pub(crate) descriptors: DescriptorShare,
 }
 
 /// Leaves out the flags, since `--journal` may have a password.
@@ -69,6 +70,7 @@ impl Embedding {
         }
         let config = relay::relay(&values, is_relay, build::build(&values, &mut warnings)?)?;
         let mut config = journal::journal(&values, &|_| None, config)?;
+        config.descriptors = self.descriptors;
         if config.node.initial_cluster.values().flatten().any(|url| url.port() == 0) {
             return Err(usage!(
                 "other members can't connect to port 0: choose a port, or bind a socket and pass it to `peer_listener`"
@@ -168,8 +170,8 @@ mod tests {
     use super::*;
 
     fn load(flags: &[&str]) -> Result<(Config, Vec<String>), ConfigError> {
-        Embedding { flags: vec![flags.iter().map(|&flag| flag.to_owned()).collect()], is_in_memory: true }
-            .load(None, |_, _| false)
+        let flags = vec![flags.iter().map(|&flag| flag.to_owned()).collect()];
+        Embedding { flags, is_in_memory: true, ..Embedding::default() }.load(None, |_, _| false)
     }
 
     fn texts(urls: &[Url]) -> Vec<&str> {
@@ -181,6 +183,7 @@ mod tests {
         let (config, warnings) = load(&[]).unwrap();
         assert!(config.node.is_in_memory && config.listen_client_urls.is_empty() && config.listen_peer_urls.is_empty());
         assert_eq!((texts(&config.node.advertise_client_urls), warnings), (vec![NOWHERE], vec![]));
+        assert_eq!(config.descriptors, DescriptorShare::Half);
     }
 
     #[test]

@@ -218,7 +218,7 @@ const OF_ETCD: &[Section] = &[
     ]),
     ("Security", SECURITY),
     ("Authentication", &[
-        flag(Text, "auth-token", "simple", "Type of authentication tokens: 'simple', or 'jwt,sign-method=...,pub-key=FILE,priv-key=FILE,ttl=5m'"),
+        flag(Text, "auth-token", "simple", "Type of authentication tokens: 'simple', or 'jwt,sign-method=...,pub-key=FILE,priv-key=FILE,ttl=5m,aud=NAME'"),
         flag(Uint, "bcrypt-cost", "10", "Cost of hashing passwords with bcrypt, from 4 to 31; each step doubles the time of a login"),
         flag(Seconds, "auth-token-ttl", "300", "Time without use after which a simple token expires; in seconds without a unit"),
     ]),
@@ -318,7 +318,7 @@ const OWN: &[Section] = &[
     ("Specific to Stentor", &[
         flag(Text, "audit-log", "", "File that records clients' writes, logins and denied calls as lines of JSON; disabled by default"),
         flag(Bool, "audit-log-reads", "false", "Also record reads and watches in the audit log"),
-        flag(Bool, "audit-log-required", "false", "Refuse audited writes while the audit log can't be written; maintenance such as compaction continues at first"),
+        flag(Bool, "audit-log-required", "false", "Sync the audit log before responding, and refuse audited writes while it can't be written; maintenance such as compaction continues at first"),
         flag(Text, "audit-log-prefixes", "", "Comma-separated key prefixes to which auditing of keys is limited, except for denied calls; write a comma as %2C"),
         flag(Text, "audit-log-rotation-config-json", "", "Rotation of the audit log; the settings of other log files by default"),
         flag(Duration, "history-retention", "0", "Keep compacted history this long for `stentorctl history`, `diff` and the like, such as 7d; 0 keeps nothing new. Not for relays"),

@@ -59,6 +59,7 @@ pub use self::journal::JournalConfig;
 pub use self::logging::{LogConfig, LogFormat, LogOutput, LogRotation};
 pub use self::relay::RelayConfig;
 pub use self::snapshots::SnapshotConfig;
+pub use crate::os::fd_limit::DescriptorShare;
 
 /// Validated settings of the server.
 #[derive(Clone, Debug)]
@@ -97,6 +98,8 @@ pub struct Config {
     pub initial_cluster_state: InitialClusterState,
     /// Time after which systemd is told that the server has started, even if it still waits for its cluster.
     pub wait_cluster_ready_timeout: Duration,
+    /// The file descriptors for connections and files.
+    pub descriptors: DescriptorShare,
     /// Maximum number of concurrent streams on one client connection.
     pub max_concurrent_streams: u32,
     /// Keepalive settings of client connections.

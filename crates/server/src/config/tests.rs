@@ -211,10 +211,12 @@ fn signed_tokens_use_the_keys_in_files() {
     let directory = tempfile::tempdir().unwrap();
     let key = directory.path().join("secret");
     std::fs::write(&key, "a secret").unwrap();
-    let flag = format!("--auth-token=jwt,sign-method=HS512,priv-key={},ttl=1m30s,other=1", key.display());
+    let flag = format!("--auth-token=jwt,sign-method=HS512,priv-key={},ttl=1m30s,aud=a,other=1", key.display());
     let (config, warnings) = run(&[&flag], &[]).unwrap();
     let TokenKind::Jwt(settings) = config.node.tokens else { panic!("{:?}", config.node.tokens) };
     assert_eq!((&*settings.sign_method, settings.ttl), ("HS512", Duration::from_secs(90)));
+    assert_eq!(settings.audience.as_deref(), Some("a"));
+    assert!(run(&[&flag.replace("aud=a", "aud=")], &[]).is_err());
     assert!(warnings.len() == 1 && warnings[0].contains("other"), "{warnings:?}");
     assert!(!format!("{settings:?}").contains("secret"));
 }

@@ -51,8 +51,13 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
     let read = |path: &str| {
         std::fs::read(path).map(Key).map_err(|error| usage!("--auth-token=jwt: {path} can't be read: {error}"))
     };
-    let mut settings =
-        JwtSettings { sign_method: String::new(), public_key: None, private_key: None, ttl: Duration::from_secs(300) };
+    let mut settings = JwtSettings {
+        sign_method: String::new(),
+        public_key: None,
+        private_key: None,
+        ttl: Duration::from_secs(300),
+        audience: None,
+    };
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         match name {
@@ -61,6 +66,9 @@ fn jwt(options: &str, warnings: &mut Vec<String>) -> Result<TokenKind, ConfigErr
             "sign-method" => value.clone_into(&mut settings.sign_method),
             "pub-key" => settings.public_key = Some(read(value)?),
             "priv-key" => settings.private_key = Some(read(value)?),
+            // An empty value is left over from a template, and must not turn off the check.
+            "aud" if value.is_empty() => return Err(usage!("--auth-token=jwt: aud is empty")),
+            "aud" => settings.audience = Some(value.to_owned()),
             "ttl" => {
                 settings.ttl = stentor_proto::parse_duration(value)
                     .map_err(|error| usage!("--auth-token=jwt: ttl={value}: {error}"))?;

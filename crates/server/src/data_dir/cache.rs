@@ -14,6 +14,7 @@ use stentor_proto::durable;
 
 use super::files::{create_private, unless_missing};
 use super::{Contents, DataDirError, Fault, IfMissing, LOG, aside, history, keep_etcd_out, lock, stores};
+use crate::os::fd_limit::DescriptorShare;
 use crate::os::permissions;
 
 /// Name of the cache within the data directory.
@@ -57,7 +58,7 @@ impl Cache {
     }
 
     /// Opens the store, and creates it if there is none.
-    pub(crate) fn open(&self, memory: Memory) -> Result<Storage, DataDirError> {
+    pub(crate) fn open(&self, memory: Memory, descriptors: DescriptorShare) -> Result<Storage, DataDirError> {
         let cache = self.path.join(CACHE);
         let failed = |cause| self.failed(cause);
         create_private(&cache).map_err(failed)?;
@@ -66,7 +67,7 @@ impl Cache {
         }
         // The cache has no log of Raft, yet must show after a crash what the database has lost. So it uses the engine's
         // log: frequent flushes would each leave a table.
-        let mut options = stores::options(memory);
+        let mut options = stores::options(memory, descriptors);
         options.write_ahead_log = true;
         let (engine, received) = stores::open(&cache, IfMissing::Create, options).map_err(|error| match error {
             EngineError::NeedsLog(_) => Fault::Noted("the cache has an earlier format".to_owned()).into(),
@@ -117,9 +118,10 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let raft = tempfile::tempdir().unwrap();
         let for_raft = |path: &Path| {
-            DataDir::lock(path, &path.join(LOG)).and_then(|directory| directory.open(false, Memory::of(0)))
+            DataDir::lock(path, &path.join(LOG))
+                .and_then(|directory| directory.open(false, Memory::of(0), DescriptorShare::Half))
         };
-        Cache::lock(cache.path()).unwrap().open(Memory::of(0)).unwrap();
+        Cache::lock(cache.path()).unwrap().open(Memory::of(0), DescriptorShare::Half).unwrap();
         for_raft(raft.path()).unwrap();
         let before = [&cache, &raft].map(|folder| files::names(folder.path()).unwrap());
 
@@ -143,13 +145,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::lock(folder.path()).unwrap();
         assert!(matches!(Cache::lock(folder.path()), Err(DataDirError::InUse { .. })));
-        let storage = cache.open(Memory::of(0)).unwrap();
+        let storage = cache.open(Memory::of(0), DescriptorShare::Half).unwrap();
         assert!(cache.is_open().unwrap());
         drop(storage);
         cache.note_damage(&Fault::StoreEmpty).unwrap();
-        assert!(cache.open(Memory::of(0)).err().unwrap().is_damage());
+        assert!(cache.open(Memory::of(0), DescriptorShare::Half).err().unwrap().is_damage());
         cache.set_aside().unwrap();
-        cache.open(Memory::of(0)).unwrap();
+        cache.open(Memory::of(0), DescriptorShare::Half).unwrap();
         assert!(aside::earlier(folder.path()).unwrap()[0].join(CACHE).join(DAMAGE).exists());
 
         (1..MAX_DAMAGED).for_each(|number| fs::create_dir(folder.path().join(format!("damaged.{number}"))).unwrap());

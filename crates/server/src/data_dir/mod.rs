@@ -50,6 +50,7 @@ use self::member_file::{Found, Id, MemberFile};
 pub(crate) use self::restorable::Restorable;
 use self::stores::IfMissing;
 use crate::config::tls::OWN_DIRECTORY;
+use crate::os::fd_limit::DescriptorShare;
 use crate::os::files::{self, create_private};
 use crate::os::permissions;
 
@@ -100,11 +101,22 @@ impl DataDir {
     ///
     /// # Errors
     /// Returns a [`DataDirError`], for example if the files don't belong together.
-    pub(crate) fn open(&self, is_joining: bool, memory: Memory) -> Result<Storage, DataDirError> {
-        self.open_if_allowed(is_joining, memory).map_err(|error| error.or_wrong_owner(&[&self.path, &self.log_path]))
+    pub(crate) fn open(
+        &self,
+        is_joining: bool,
+        memory: Memory,
+        descriptors: DescriptorShare,
+    ) -> Result<Storage, DataDirError> {
+        self.open_if_allowed(is_joining, memory, descriptors)
+            .map_err(|error| error.or_wrong_owner(&[&self.path, &self.log_path]))
     }
 
-    fn open_if_allowed(&self, is_joining: bool, memory: Memory) -> Result<Storage, DataDirError> {
+    fn open_if_allowed(
+        &self,
+        is_joining: bool,
+        memory: Memory,
+        descriptors: DescriptorShare,
+    ) -> Result<Storage, DataDirError> {
         let mut contents = self.contents()?;
         if contents.has_snapshot {
             self.restore_snapshot(&contents)?;
@@ -123,7 +135,7 @@ impl DataDir {
         // This precedes the store, so that etcd refuses the directory as soon as it has data.
         placeholder::create(&self.path).map_err(|cause| self.failed(cause))?;
         let if_missing = if contents.needs_store() { IfMissing::Fail } else { IfMissing::Create };
-        let (engine, received) = stores::open(&self.path, if_missing, stores::options(memory))?;
+        let (engine, received) = stores::open(&self.path, if_missing, stores::options(memory, descriptors))?;
         match (contents.ownership(), stentor_state::identity(&*engine)?) {
             (Some(named), Some(stored)) => compare(named, &stored)?,
             (Some(named), None) if named.log_id.is_some() => return Err(Fault::StoreEmpty.into()),
@@ -138,8 +150,13 @@ impl DataDir {
     }
 
     /// Uses `engine` in place of the stores in the directory. They are moved aside when a received one is adopted.
-    pub(crate) fn open_log(&self, engine: Arc<dyn Engine>, memory: Memory) -> Result<Storage, DataDirError> {
-        let stores = stores::Stores::replacing(&self.path, stores::options(memory));
+    pub(crate) fn open_log(
+        &self,
+        engine: Arc<dyn Engine>,
+        memory: Memory,
+        descriptors: DescriptorShare,
+    ) -> Result<Storage, DataDirError> {
+        let stores = stores::Stores::replacing(&self.path, stores::options(memory, descriptors));
         Ok(self.storage(engine, stores.map_err(|cause| self.failed(cause))?))
     }
 
@@ -197,7 +214,7 @@ impl DataDir {
         if file.damage.is_some() {
             return Ok(file.member);
         }
-        let stored = stores::open(&self.path, IfMissing::Fail, stores::options(Memory::of(0)))
+        let stored = stores::open(&self.path, IfMissing::Fail, stores::options(Memory::of(0), DescriptorShare::Half))
             .ok()
             .and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
         Ok(match (file.member, stored) {
@@ -408,7 +425,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
-        DataDir::lock(path, log)?.open(false, Memory::of(0))
+        DataDir::lock(path, log)?.open(false, Memory::of(0), DescriptorShare::Half)
     }
 
     fn is_new(path: &Path) -> bool {
@@ -605,9 +622,9 @@ mod tests {
         let directory = DataDir::lock(folder.path(), &folder.path().join(LOG)).unwrap();
         let member = Ownership::new(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }, []);
         directory.record(member.clone()).unwrap();
-        assert!(directory.open(false, Memory::of(0)).err().unwrap().is_damage());
+        assert!(directory.open(false, Memory::of(0), DescriptorShare::Half).err().unwrap().is_damage());
         assert_eq!(directory.ownership().unwrap(), Some(member));
-        directory.open(true, Memory::of(0)).unwrap();
+        directory.open(true, Memory::of(0), DescriptorShare::Half).unwrap();
     }
 
     #[test]

@@ -10,6 +10,7 @@ use stentor_state::Store;
 use super::cache::CACHE;
 use super::member_file::MemberFile;
 use super::{Cache, Contents, DataDirError, LOG, RESTORING, SNAPSHOT, build, files, lock, snapshot_has_members};
+use crate::os::fd_limit::DescriptorShare;
 
 /// The store in a directory that `stentorctl snapshot restore` has prepared, or in the cache of a stopped member.
 pub(crate) struct Restorable {
@@ -30,7 +31,7 @@ impl Restorable {
         let (engine, source) = match Contents::of(path, &path.join(LOG)) {
             Err(DataDirError::OfJournal { .. }) => {
                 let cache = Cache::lock(path)?;
-                (cache.open(stentor_node::Memory::of(0))?.engine, Source::Cache { _lock: cache })
+                (cache.open(stentor_node::Memory::of(0), DescriptorShare::All)?.engine, Source::Cache { _lock: cache })
             }
             Ok(contents) if contents.awaits_restore() => {
                 let failed = |cause| DataDirError::io(path, cause).or_wrong_owner(&[path]);

@@ -1,8 +1,9 @@
 //! The stores of a data directory: the current one, and one received from another member, which will replace it. The
 //! directory of an open store is never renamed; a file records which store is the current one.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -14,7 +15,7 @@ use stentor_proto::durable;
 use tracing::warn;
 
 use super::{STORE, aside, files};
-use crate::os::fd_limit;
+use crate::os::fd_limit::{self, DescriptorShare};
 
 /// File that names the current store. Without it, the current store is the initial one.
 const PRESENT: &str = "store.present";
@@ -110,13 +111,13 @@ pub(super) fn open(
     Ok((engine, stores))
 }
 
-/// Options for opening a store. It keeps as many tables open as the file descriptor limit allows.
-pub(super) fn options(memory: Memory) -> Options {
+/// Options for opening a store. It keeps as many tables open as the file descriptors allow.
+pub(super) fn options(memory: Memory, descriptors: DescriptorShare) -> Options {
     Options {
         // Pairs that are read repeatedly have a cache of their own, so the block cache can be small.
         block_cache_bytes: memory.unit_bytes / 4,
         memtable_bytes: memory.unit_bytes,
-        max_open_tables: fd_limit::open_tables(fd_limit::limit()),
+        max_open_tables: fd_limit::open_tables(descriptors.count()),
         ..Options::replayed()
     }
 }
@@ -291,7 +292,7 @@ pub(super) fn is_open(store: &Path) -> bool {
 
 /// Creates the directory of a store, with the mark that the store is incomplete.
 fn make_unfinished(path: &Path, directory: &Path) -> io::Result<()> {
-    fs::create_dir(directory)?;
+    DirBuilder::new().mode(0o700).create(directory)?;
     File::create(directory.join(UNFINISHED))?;
     durable::sync(directory)?;
     durable::sync(path)
@@ -312,7 +313,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-        super::open(path, IfMissing::Create, options(Memory::of(0)))
+        super::open(path, IfMissing::Create, options(Memory::of(0), DescriptorShare::Half))
     }
 
     fn fill(engine: &Arc<dyn Engine>, index: u64) {

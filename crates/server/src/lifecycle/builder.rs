@@ -11,7 +11,7 @@ use tracing::warn;
 
 use super::{Error, Failure, Host, Server, Threads};
 use crate::config::embedded::Embedding;
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, DescriptorShare};
 
 /// Configures and starts a [`Server`].
 ///
@@ -205,6 +205,15 @@ impl ServerBuilder {
     /// mostly wait for the disk.
     pub fn worker_threads(mut self, count: NonZeroUsize) -> Self {
         self.threads.workers = Some(count.get());
+        self
+    }
+
+    /// Limits the file descriptors for the server's connections and files; by default to half of the limit of the
+    /// process. Set it if the process has several servers, or nothing else.
+    ///
+    /// A server needs 328, and a lower number counts as that.
+    pub fn max_open_files(mut self, count: u64) -> Self {
+        self.embedding.descriptors = DescriptorShare::AtMost(count);
         self
     }
 

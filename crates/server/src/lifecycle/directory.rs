@@ -34,7 +34,7 @@ impl Data for Directory {
 
     async fn open(&mut self, config: &Config, dialer: &Dialer, is_joining: bool) -> Result<Opened, Failure> {
         let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
-        let storage = directory.open(is_joining, config.node.memory)?;
+        let storage = directory.open(is_joining, config.node.memory, config.descriptors)?;
         if let Some(member) = Ownership::stored(&*storage.engine).map_err(DataDirError::from)? {
             repair::ensure_same_cluster(config, dialer, &member).await?;
         }
@@ -52,7 +52,7 @@ impl Data for Directory {
 
     fn open_log(&mut self, config: &Config, engine: Arc<dyn Engine>) -> Result<Storage, Failure> {
         let directory = self.of_raft.insert(DataDir::lock(&config.data_dir, &config.wal_dir)?);
-        Ok(directory.open_log(engine, config.node.memory)?)
+        Ok(directory.open_log(engine, config.node.memory, config.descriptors)?)
     }
 
     async fn rejoin(&mut self, wait: Wait<'_>) -> Result<Option<Joined>, Failure> {
@@ -75,7 +75,7 @@ impl Data for Directory {
         if is_damaged {
             cache.set_aside()?;
         }
-        Ok(cache.open(config.node.memory)?)
+        Ok(cache.open(config.node.memory, config.descriptors)?)
     }
 
     fn claim(&self, node: &Node) -> Result<(), Failure> {

@@ -141,6 +141,8 @@ impl From<Halt> for Failure {
         match halt {
             Halt::Journal(error) => Failure::Journal(error),
             halt if halt.is_damage() => Failure::Damaged(halt),
+            // Not `Failed`, whose advice is to restart.
+            halt if halt.is_too_new() => Failure::Member(StartError::Halted(halt)),
             halt => Failure::Failed(halt),
         }
     }
@@ -155,6 +157,15 @@ impl Failure {
             Failure::Check(InitialCheckError::Store(error)) => error.is_damage(),
             Failure::Member(StartError::Damaged(_)) | Failure::Join(JoinError::Damaged(_)) => true,
             Failure::Damaged(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns true if the store or the log needs a newer release.
+    pub(super) fn is_too_new(&self) -> bool {
+        match self {
+            Failure::Member(StartError::Store(error)) => matches!(error, stentor_mvcc::Error::TooNew { .. }),
+            Failure::Member(StartError::Halted(halt)) => halt.is_too_new(),
             _ => false,
         }
     }

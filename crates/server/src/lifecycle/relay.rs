@@ -37,7 +37,8 @@ impl CopyLocation {
 
     /// Deletes the copy if a new one helps against the failure that has ended a run. Returns any other failure.
     pub(crate) fn discard(&mut self, failure: Failure) -> Result<(), Failure> {
-        if !failure.is_damage() && !matches!(&failure, Failure::Copy(error) if error.needs_new_copy()) {
+        let is_unusable = failure.is_damage() || failure.is_too_new();
+        if !is_unusable && !matches!(&failure, Failure::Copy(error) if error.needs_new_copy()) {
             return Err(failure);
         }
         #[cfg(feature = "rocksdb")]

@@ -148,5 +148,5 @@ async fn accept_and_close(socket: &mut SocketAcceptor) {
 /// Returns the limits for connections. A server without sockets needs no file descriptors for them.
 pub(super) fn connections(config: &Config) -> Result<Connections, TooFew> {
     let has_sockets = config.client_listeners().chain(&config.listen_peer_urls).next().is_some();
-    if has_sockets { fd_limit::connections(fd_limit::limit()) } else { Ok(Connections::default()) }
+    if has_sockets { fd_limit::connections(config.descriptors.count()) } else { Ok(Connections::default()) }
 }

@@ -28,6 +28,34 @@ const METRICS_CONNECTIONS: u64 = 16;
 /// Minimum number of client connections to start with.
 const MIN_CLIENT_CONNECTIONS: u64 = 16;
 
+/// The part of the process's file descriptors that a server may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DescriptorShare {
+    /// All, for a server that has the process to itself.
+    All,
+    /// Half, so that clients can't take those that the rest of the program needs.
+    #[default]
+    Half,
+    /// At most this many.
+    AtMost(u64),
+}
+
+impl DescriptorShare {
+    /// Returns the number of descriptors under the current soft limit.
+    pub(crate) fn count(self) -> u64 {
+        self.of(limit())
+    }
+
+    fn of(self, limit: u64) -> u64 {
+        let wanted = match self {
+            DescriptorShare::All => limit,
+            DescriptorShare::Half => limit / 2,
+            DescriptorShare::AtMost(count) => count,
+        };
+        wanted.max(needed()).min(limit)
+    }
+}
+
 /// Maximum number of open connections, by listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Connections {
@@ -59,7 +87,7 @@ pub(crate) fn raise_limit() {
 }
 
 /// Returns the soft limit.
-pub(crate) fn limit() -> u64 {
+fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
@@ -103,6 +131,12 @@ mod tests {
         assert_eq!(connections(1024).unwrap().clients, 538);
         assert_eq!([8192, 65_536, u64::MAX].map(open_tables), [512, 2048, 16_384]);
         assert!(connections(u64::MAX).is_ok());
+    }
+
+    #[test]
+    fn a_share_has_enough_to_serve_and_stays_within_the_limit() {
+        assert_eq!([4096, 400, 256].map(|limit| DescriptorShare::Half.of(limit)), [2048, 328, 256]);
+        assert_eq!([0, 500, 5000].map(|count| DescriptorShare::AtMost(count).of(1024)), [328, 500, 1024]);
     }
 
     #[test]

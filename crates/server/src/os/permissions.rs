@@ -1,6 +1,6 @@
 //! Protects the data from other users of the machine.
 //!
-//! The umask of the process makes every new file and directory private, including those of RocksDB. What came from
+//! Stores and the files of the log are created private, and the program's umask covers all other files. What came from
 //! elsewhere, for example from `cp -r`, is made private at the start.
 
 use std::fs::{self, Permissions};

@@ -447,6 +447,34 @@ async fn a_required_log_refuses_writes_but_allows_repairs() {
     server.stop().await;
 }
 
+#[tokio::test]
+async fn a_required_log_has_the_line_before_the_client_has_the_response() {
+    let log = Log::new();
+    let server = TestMember::start(&[&log.flag(), "--audit-log-required", "--audit-log-reads"]).await;
+    let lines = || fs::read_to_string(log.path()).unwrap().matches("/etcdserverpb.KV/").count();
+    for round in 0..10 {
+        server.kv().put(put("a", "1")).await.unwrap();
+        assert_eq!(lines(), 2 * round + 1);
+        server.kv().range(get("a")).await.unwrap();
+        assert_eq!(lines(), 2 * round + 2);
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_write_whose_required_line_fails_is_not_acknowledged() {
+    let log = Log::new();
+    let reader = log.stall();
+    let server = TestMember::start(&[&log.flag(), "--audit-log-required"]).await;
+    drop(reader);
+    let failure = server.kv().put(put("a", "1")).await.unwrap_err();
+    assert!(failure.code() == Code::Unavailable && failure.message().contains("was applied"), "{failure}");
+    let refusal = server.kv().put(put("a", "2")).await.unwrap_err();
+    assert!(refusal.message().contains("was refused"), "{refusal}");
+    assert_eq!(server.revision(), 2);
+    server.stop().await;
+}
+
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn a_full_disk_does_not_affect_writes_and_losses_are_counted() {

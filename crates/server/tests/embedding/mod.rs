@@ -6,6 +6,7 @@ mod example;
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -266,6 +267,37 @@ fn process_settings() -> String {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     status.lines().filter(|line| line.starts_with("Umask")).collect::<String>()
         + &fs::read_to_string("/proc/self/limits").unwrap()
+}
+
+#[tokio::test]
+async fn data_is_private_in_directories_that_are_not() {
+    let folder = tempfile::tempdir().unwrap();
+    let [data, wal] = ["data", "wal"].map(|name| folder.path().join(name));
+    for directory in [&data, &wal] {
+        fs::create_dir(directory).unwrap();
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let flags = [&format!("--wal-dir={}", wal.display()), "--history-retention=1h"];
+    let server = start(Server::builder().data_dir(&data).flags(flags)).await;
+    server.client().put("k", "secret").await.unwrap();
+    until(|| data.join("history").exists()).await;
+    let files = fs::read_dir(&wal).unwrap().map(|file| file.unwrap().path());
+    let segments: Vec<_> = files.filter(|file| file.extension() == Some("log".as_ref())).collect();
+    assert!(!segments.is_empty());
+    for path in segments.into_iter().chain([data.join("store"), data.join("history")]) {
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o077, 0, "{}", path.display());
+    }
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn connections_stay_within_the_share_of_file_descriptors() {
+    let server = start(Server::builder().in_memory().listen("127.0.0.1:0").max_open_files(400)).await;
+    let metrics = client::raw::Client::connect_with(Client::builder(server.client_urls())).await.unwrap();
+    let metrics = String::from_utf8(metrics.metrics().await.unwrap().to_vec()).unwrap();
+    // The rest is reserved for files, members and metrics.
+    assert!(metrics.contains("stentor_connection_limit{from=\"clients\"} 70\n"), "{metrics}");
+    server.shutdown().await.unwrap();
 }
 
 #[tokio::test]

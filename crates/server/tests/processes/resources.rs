@@ -11,7 +11,9 @@ use stentor_harness::process::{READY, Server, disk, free_port, free_url};
 use stentor_harness::skip;
 use stentor_proto::etcdserverpb::kv_client::KvClient;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -41,6 +43,22 @@ async fn put(client: &mut KvClient<Channel>, key: &str, bytes: usize) -> Result<
     .collect();
     let put = PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() };
     client.put(put).await.map(drop)
+}
+
+#[tokio::test]
+async fn the_files_shrink_after_a_compaction_even_if_nothing_more_is_written() {
+    let server = start(&[]);
+    let mut client = kv(&server).await;
+    for n in 0..40 {
+        put(&mut client, &format!("k{n}"), 1 << 20).await.unwrap();
+    }
+    let file_bytes = || metric(&http_get(server.port, "/metrics"), "stentor_store_file_bytes");
+    assert!(file_bytes() > 40e6);
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), ..DeleteRangeRequest::default() };
+    let deleted_at = client.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
+    put(&mut client, "last", 1).await.unwrap();
+    client.compact(CompactionRequest { revision: deleted_at + 1, physical: false }).await.unwrap();
+    until(|| file_bytes() < 10e6).await;
 }
 
 /// Value of a metric, given with its labels.

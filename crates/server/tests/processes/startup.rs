@@ -183,8 +183,11 @@ fn the_peer_port_lists_the_members() {
 fn members_of_etcd_are_told_that_they_cannot_be_peers() {
     let port = free_port();
     let mut server = start(&[&format!("--listen-peer-urls=http://127.0.0.1:{port}")]);
+    // This is how a new member of Stentor asks.
+    http(port, "GET /raft/probing HTTP/1.0");
     assert!(http_get(port, "/raft/probing").contains("can't be mixed"));
     server.wait_for_log("a member of etcd tries to connect").unwrap();
+    assert_eq!(server.logged("a member of etcd tries to connect"), 1, "{}", server.log());
 }
 
 #[tokio::test]

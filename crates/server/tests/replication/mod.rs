@@ -16,7 +16,9 @@ use stentor_node::{Damage, Halt, Received, StartError, Storage};
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::alarm_request::AlarmAction;
 use stentor_proto::etcdserverpb::request_op::Request;
-use stentor_proto::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use stentor_proto::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+};
 use stentor_proto::log_entry::LogEntryError;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::storagepb::{Identity, MemberRecord};
@@ -315,9 +317,29 @@ async fn a_log_in_memory_does_not_keep_a_second_copy_of_the_data() {
     for n in 0..20 {
         server.put(&format!("{n}"), vec![b'v'; 1 << 20]).await;
     }
-    let log: &dyn log::Disk = server.log();
-    let file_bytes = |name: &String| log.open(name).unwrap().bytes().unwrap();
-    until(|| log.list().unwrap().iter().map(file_bytes).sum::<u64>() < 8 << 20).await;
+    until(|| file_bytes(server.log()) < 8 << 20).await;
+}
+
+fn file_bytes(log: &dyn log::Disk) -> u64 {
+    log.list().unwrap().iter().map(|name| log.open(name).unwrap().bytes().unwrap()).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_log_shrinks_with_the_store_even_if_nothing_more_is_written() {
+    let mut setup = Setup::new(&[]);
+    // Makes the segments small.
+    setup.config.node.is_in_memory = true;
+    let server = setup.start().await;
+    for _ in 0..20 {
+        server.put("k", vec![b'v'; 1 << 20]).await;
+    }
+    // The reader delays the compaction until after the last flush.
+    let reader = server.node.view();
+    server.kv().compact(CompactionRequest { revision: server.revision(), physical: false }).await.unwrap();
+    until(|| server.node.store().persisted_position().unwrap() == server.node.view().applied()).await;
+    assert!(file_bytes(server.log()) > 20 << 20);
+    drop(reader);
+    until(|| file_bytes(server.log()) < 8 << 20).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -142,18 +141,6 @@ fn memory(pid: u32, label: &str) -> Result<u64> {
     Ok(kilobytes.with_context(|| format!("{path} has no line {label}"))? * 1024)
 }
 
-/// Returns the disk usage of a directory in bytes, counted in blocks.
-pub(crate) fn on_disk(directory: &Path) -> Result<u64> {
-    let mut sum = 0;
-    for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
-        let entry = entry?;
-        // The file may have been removed meanwhile.
-        let Ok(metadata) = entry.metadata() else { continue };
-        sum += if metadata.is_dir() { on_disk(&entry.path())? } else { metadata.blocks() * 512 };
-    }
-    Ok(sum)
-}
-
 /// Waits until the file system of a directory has written everything.
 pub(crate) fn sync_file_system(directory: &Path) -> Result<()> {
     let directory = File::open(directory)?;
@@ -186,16 +173,6 @@ pub(crate) fn forget(directory: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn disk_usage_includes_subdirectories() {
-        let directory = tempfile::tempdir().unwrap();
-        fs::create_dir(directory.path().join("in")).unwrap();
-        let before = on_disk(directory.path()).unwrap();
-        fs::write(directory.path().join("in").join("file"), vec![7; 100_000]).unwrap();
-        fs::File::open(directory.path().join("in").join("file")).unwrap().sync_all().unwrap();
-        assert!(on_disk(directory.path()).unwrap() >= before + 100_000);
-    }
 
     #[test]
     #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]

@@ -1,5 +1,6 @@
 //! Certificates for servers on this machine and their clients.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
@@ -15,7 +16,6 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// A server certificate, a client certificate, and the authority that signed both.
 pub(crate) struct Certificates {
-    /// Files for the server.
     directory: TempDir,
     client: Arc<ClientConfig>,
 }
@@ -28,8 +28,9 @@ impl Certificates {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(authority.write(directory.path(), "authority"))?)?;
         // etcd's gateway uses the server certificate as a client, which must not have a common name: it would be a user.
-        let [server, client] = [(); 2].map(|()| authority.sign("", &["127.0.0.1"]));
+        let [server, client] = ["", "bench"].map(|name| authority.sign(name, &["127.0.0.1"]));
         server.write(directory.path(), "server");
+        client.write(directory.path(), "client");
         let certificate = CertificateDer::from_pem_slice(client.certificate.as_bytes())?;
         let key = PrivateKeyDer::from_pem_slice(client.key.as_bytes())?;
         // One cipher, so that all servers use the same. etcd 3.5 doesn't support TLS 1.3.
@@ -38,6 +39,11 @@ impl Certificates {
         let builder = ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions()?;
         let client = Arc::new(builder.with_root_certificates(roots).with_client_auth_cert(vec![certificate], key)?);
         Ok(Certificates { directory, client })
+    }
+
+    /// Returns the directory of `authority.crt`, `server.crt`, `server.key`, `client.crt` and `client.key`.
+    pub(crate) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Returns the server's flags, which make client certificates mandatory.

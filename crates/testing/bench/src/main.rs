@@ -51,7 +51,7 @@ struct Cli {
     /// Also write the results to this JSON file, after each row
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Save the figures of `headline` in this clone after each row, and update its documents at the end
+    /// Save the figures of `headline` or `kwok` in this clone after each row, and update its documents at the end
     #[arg(long, value_name = "ROOT", requires_all = ["peer", "commit"], conflicts_with_all = ["rows", "rounds", "json"])]
     docs: Option<PathBuf>,
     /// Size of the loads, instead of that of the suite
@@ -73,11 +73,13 @@ enum Command {
 enum Suite {
     /// Most goals of a single member, at small sizes
     Quick,
-    /// The rows of docs/reference/benchmarks.md, at full size
+    /// The rows of docs/reference/benchmarks.md except `kwok`, at full size
     Headline,
+    /// A real control plane of Kubernetes with simulated nodes, at full size
+    Kwok,
     /// The rows on PostgreSQL, at full size
     Postgres,
-    /// All rows except those on PostgreSQL, at full size
+    /// All rows except `kwok` and those on PostgreSQL, at full size
     Full,
     /// Search for loads under which the server fails, or is slower than the peer
     Sweep,
@@ -87,9 +89,10 @@ impl Suite {
     fn includes(self, row: &Row) -> bool {
         match self {
             Suite::Quick => row.is_quick,
-            Suite::Headline => page::figures_of(row).next().is_some(),
+            Suite::Headline => page::figures_of(row).next().is_some() && !row.needs_programs(),
+            Suite::Kwok => row.setup == Setup::Kwok,
             Suite::Postgres => row.setup == Setup::Postgres,
-            Suite::Full => row.setup != Setup::Postgres,
+            Suite::Full => !row.needs_programs(),
             Suite::Sweep => false,
         }
     }
@@ -99,7 +102,6 @@ impl Cli {
     /// Checks what clap can't, and returns the suite with the rows to run.
     fn select(&self) -> Result<(Suite, Vec<&'static Row>)> {
         let suite = self.suite.context("choose a suite")?;
-        ensure!(suite == Suite::Headline || self.docs.is_none(), "the documents show only the suite `headline`");
         if self.rows.is_empty() || suite == Suite::Sweep {
             ensure!(self.subject.endpoint.is_none(), "--endpoint works only with rows that you name");
             return Ok((suite, ROWS.iter().filter(|row| suite.includes(row)).collect()));
@@ -141,9 +143,10 @@ async fn run(cli: Cli) -> Result<()> {
     }
     let (suite, rows) = cli.select()?;
     let size = cli.size.unwrap_or(if suite == Suite::Quick { Size::Quick } else { Size::Full });
+    let saved = cli.docs.as_ref().map(|root| page::saved(root, suite)).transpose()?;
     let mut driver = Driver::new(cli.subject, cli.peer, size)?;
     driver.rounds = cli.rounds.unwrap_or(if matches!(suite, Suite::Headline | Suite::Full) { 3 } else { 1 });
-    driver.json = cli.docs.as_ref().map(|root| root.join(page::FIGURES)).or(cli.json);
+    driver.json = saved.or(cli.json);
     if suite == Suite::Sweep {
         return sweep::run(&mut driver, &cli.rows).await;
     }

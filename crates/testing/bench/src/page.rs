@@ -1,19 +1,26 @@
-//! Generates the results in docs/reference/benchmarks.md and README.md from the saved figures of one run.
+//! Generates the results in docs/reference/benchmarks.md and README.md from the saved figures of two runs.
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use self::Kind::{Cpu, Mean, Median, Memory, P99, Rate};
+use crate::Suite;
 use crate::account::STOLEN;
 use crate::driver::Run;
 use crate::figures::{Figure, Unit};
 use crate::report::{Table, read, with_generated_part, write};
 use crate::rows::{ROWS, Row};
 
-pub(crate) const FIGURES: &str = "docs/reference/benchmarks.json";
 const PAGE: &str = "docs/reference/benchmarks.md";
-const COMMAND: &str = "cargo xtask bench headline";
+/// The suites that the documents show, with their commands and files. Either can be measured without the other.
+const SUITES: [(Suite, &str, &str); 2] = [
+    (Suite::Kwok, "cargo xtask bench kwok", "docs/reference/benchmarks-kwok.json"),
+    (Suite::Headline, "cargo xtask bench headline", "docs/reference/benchmarks.json"),
+];
+
+/// The runs of those [`SUITES`] that have been measured, with their commands.
+type Runs = [(&'static str, Run)];
 
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
@@ -50,8 +57,11 @@ const EVENTS: Shown =
 /// What the page shows: a row, a label, its figures, and the kinds that the README shows too.
 #[rustfmt::skip]
 const CONTENTS: &[(&str, &str, Shown, &[Kind])] = &[
-    ("kubernetes", "Kubernetes with 5,000 nodes", &[(Cpu, "server CPUs"), RSS], &[Cpu, Memory]),
-    ("kubernetes", "Write by Kubernetes", &[(Median, "write p50"), (P99, "write p99")], &[]),
+    ("kwok", "Kubernetes with 1,000 nodes", &[(Cpu, "server CPUs"), RSS], &[Cpu, Memory]),
+    ("kwok", "Write to its API server", &[(Median, "write p50"), (P99, "write p99")], &[P99]),
+    ("kwok", "Starting one of 5,000 pods", &[(Cpu, "server CPU per started pod")], &[]),
+    ("kubernetes", "Model of 5,000 nodes", &[(Cpu, "server CPUs"), RSS], &[]),
+    ("kubernetes", "Write in that model", &[(Median, "write p50"), (P99, "write p99")], &[]),
     ("put-1", "Put, one client", PUTS, &[]),
     ("put-100", "Put, 100 clients", PUTS, &[Cpu]),
     ("cluster-put-100", "Put, three members", PUTS, &[]),
@@ -99,20 +109,21 @@ impl Line<'_> {
     }
 }
 
-fn lines(run: &Run) -> Vec<Line<'_>> {
+fn lines(runs: &Runs) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     for (row, label, shown, in_readme) in CONTENTS {
-        let outcome = run.outcomes.iter().find(|outcome| outcome.row == *row);
+        let mut outcomes = runs.iter().flat_map(|(_, run)| &run.outcomes);
+        let Some(outcome) = outcomes.find(|outcome| outcome.row == *row) else { continue };
         for &(kind, name) in *shown {
-            let figures = outcome.map_or([None; 2], |outcome| [outcome.server.find(name), outcome.peer.find(name)]);
+            let figures = [outcome.server.find(name), outcome.peer.find(name)];
             lines.push(Line { label, kind, is_in_readme: in_readme.contains(&kind), figures });
         }
     }
     lines
 }
 
-fn table<'a>(run: &Run, lines: impl IntoIterator<Item = &'a Line<'a>>, with_spread: bool) -> String {
-    let mut table = Table::new(&["Load", "Stentor", run.origin.peer.as_deref().unwrap_or_default(), "Ratio"]);
+fn table<'a>(lines: impl IntoIterator<Item = &'a Line<'a>>, with_spread: bool) -> String {
+    let mut table = Table::new(&["Load", "Stentor", "etcd", "Ratio"]);
     for line in lines {
         let show = |figure: &Figure| {
             let unit = if matches!(figure.unit, Unit::Ratio) { " cores" } else { "" };
@@ -125,60 +136,80 @@ fn table<'a>(run: &Run, lines: impl IntoIterator<Item = &'a Line<'a>>, with_spre
     table.markdown()
 }
 
-/// Returns the generated parts of the page and of the README.
-fn parts(run: &Run) -> [String; 2] {
-    let lines = lines(run);
-    let mut ranked: Vec<_> = lines.iter().collect();
-    ranked.sort_by(|a, b| b.ratio().unwrap_or(0.0).total_cmp(&a.ratio().unwrap_or(0.0)));
-    let worst = ranked[0];
-    let is_lost = |line: &&Line<'_>| line.ratio() > Some(1.0);
-
+/// Says where and when a run was measured, and lists its errors.
+fn describe(command: &str, run: &Run) -> String {
     let stolen = run.outcomes.iter().flat_map(|outcome| [&outcome.server, &outcome.peer]);
     let stolen = stolen.filter_map(|figures| figures.find(STOLEN)?.spread).map(|[_, high]| high).fold(0.0, f64::max);
-    let mut page = format!(
-        "Measured with `{COMMAND}` on {}. The machine's host took at most {} % of the CPU time in any round.\n",
+    let mut text = format!(
+        "Measured with `{command}` on {}. The machine's host took at most {} % of the CPU time in any round.\n",
         run.origin,
         Unit::Ratio.round(stolen * 100.0, None)
     );
     for outcome in &run.outcomes {
         // Further lines may be the log of a failed server.
         let notes = outcome.failures.iter().chain(&outcome.remarks).filter_map(|note| note.lines().next());
-        page.extend(notes.map(|note| format!("\nError in `{}`, {note}\n", outcome.row)));
+        text.extend(notes.map(|note| format!("\nError in `{}`, {note}\n", outcome.row)));
     }
-    page += &format!("\n## Where Stentor is worse\n\n{}", table(run, ranked.into_iter().filter(is_lost), true));
+    text
+}
+
+/// Returns the generated parts of the page and of the README.
+fn parts(runs: &Runs) -> [String; 2] {
+    let lines = lines(runs);
+    let mut ranked: Vec<_> = lines.iter().collect();
+    ranked.sort_by(|a, b| b.ratio().unwrap_or(0.0).total_cmp(&a.ratio().unwrap_or(0.0)));
+    let worst = ranked[0];
+    let is_lost = |line: &&Line<'_>| line.ratio() > Some(1.0);
+
+    let mut page = runs.iter().map(|(command, run)| describe(command, run)).collect::<Vec<_>>().join("\n");
+    page += &format!("\n## Where Stentor is worse\n\n{}", table(ranked.into_iter().filter(is_lost), true));
     page += "\n## Where Stentor is better\n";
     for (title, kinds) in
         [("Server CPU", &[Cpu][..]), ("Memory", &[Memory]), ("Latency and throughput", &[Median, Mean, P99, Rate])]
     {
         let lines = lines.iter().filter(|line| kinds.contains(&line.kind) && line.ratio().is_some() && !is_lost(line));
-        page += &format!("\n### {title}\n\n{}", table(run, lines, true));
+        page += &format!("\n### {title}\n\n{}", table(lines, true));
     }
     if lines.iter().any(|line| line.ratio().is_none()) {
-        page +=
-            &format!("\n## Not compared\n\n{}", table(run, lines.iter().filter(|line| line.ratio().is_none()), true));
+        page += &format!("\n## Not compared\n\n{}", table(lines.iter().filter(|line| line.ratio().is_none()), true));
     }
     page += "\n## The loads\n\n";
     let rows = ROWS.iter().filter(|row| figures_of(row).next().is_some());
     page.extend(rows.map(|row| format!("- `{}`: {}.\n", row.name, row.load)));
 
     let chosen = lines.iter().filter(|line| line.is_in_readme && !std::ptr::eq(*line, worst));
+    let sources = runs.iter().map(|(command, Run { origin, .. })| {
+        let processors = origin.machine.split(" (").next().unwrap_or_default();
+        format!("`{command}` ({}, {processors}, {})", origin.date, origin.peer.as_deref().unwrap_or_default())
+    });
     let readme = format!(
-        "{}\nA ratio below 1 favours Stentor. The last row is the worst of [all results]({PAGE}).\nMeasured with `{COMMAND}` on {}, on {}.\n",
-        table(run, chosen.chain([worst]), false),
-        run.origin.date,
-        run.origin.machine.split(" (").next().unwrap_or_default(),
+        "{}\nA ratio below 1 favours Stentor. The last row is the worst of [all results]({PAGE}).\nMeasured with {}.\n",
+        table(chosen.chain([worst]), false),
+        sources.collect::<Vec<_>>().join(" and "),
     );
     [page, readme]
 }
 
-fn load(root: &Path) -> Result<Run> {
-    serde_json::from_str(&read(&root.join(FIGURES))?).with_context(|| format!("{FIGURES} is invalid"))
+/// Returns the file of a clone in which the figures of a suite are saved.
+pub(crate) fn saved(root: &Path, suite: Suite) -> Result<PathBuf> {
+    let shown = SUITES.iter().find(|(shown, ..)| *shown == suite);
+    Ok(root.join(shown.context("the documents show only the suites `headline` and `kwok`")?.2))
+}
+
+fn load(root: &Path) -> Result<Vec<(&'static str, Run)>> {
+    let mut runs = Vec::new();
+    for (_, command, file) in SUITES.into_iter().filter(|(.., file)| root.join(file).exists()) {
+        let run = serde_json::from_str(&read(&root.join(file))?).with_context(|| format!("{file} is invalid"))?;
+        runs.push((command, run));
+    }
+    ensure!(!runs.is_empty(), "{} has no saved figures", root.display());
+    Ok(runs)
 }
 
 /// Returns the path and the new text of both documents.
-fn documents(root: &Path, run: &Run) -> Result<Vec<(PathBuf, String)>> {
+fn documents(root: &Path, runs: &Runs) -> Result<Vec<(PathBuf, String)>> {
     let paths = [PAGE, "README.md"].map(|name| root.join(name));
-    paths.iter().zip(parts(run)).map(|(path, part)| Ok((path.clone(), with_generated_part(path, &part)?))).collect()
+    paths.iter().zip(parts(runs)).map(|(path, part)| Ok((path.clone(), with_generated_part(path, &part)?))).collect()
 }
 
 /// Updates the documents of a clone from its saved figures.
@@ -197,12 +228,16 @@ mod tests {
     #[test]
     fn the_documents_show_the_saved_figures() {
         let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.."));
-        let run = load(root).unwrap();
-        for (path, text) in documents(root, &run).unwrap() {
+        let runs = load(root).unwrap();
+        for (path, text) in documents(root, &runs).unwrap() {
             stentor_harness::assert_current(&path, &text);
         }
-        let is_complete = CONTENTS.iter().all(|(row, ..)| run.outcomes.iter().any(|outcome| outcome.row == *row));
-        assert!(is_complete && run.size == Size::Full, "{FIGURES} must come from a whole run of `{COMMAND}`");
+        for (command, run) in &runs {
+            let (suite, _, file) = SUITES.iter().find(|suite| suite.1 == *command).unwrap();
+            let mut rows = ROWS.iter().filter(|row| suite.includes(row));
+            let is_complete = rows.all(|row| run.outcomes.iter().any(|outcome| outcome.row == row.name));
+            assert!(is_complete && run.size == Size::Full, "{file} must come from a whole run of `{command}`");
+        }
     }
 
     #[test]
@@ -216,7 +251,8 @@ mod tests {
         });
         let failures = vec!["it broke\nits log".into()];
         let outcomes = vec![Outcome { row: "put-1".into(), server, peer, failures, remarks: Vec::new() }];
-        let [page, readme] = parts(&Run { origin: Origin::default(), size: Size::Full, outcomes });
+        let runs = [("measure", Run { origin: Origin::default(), size: Size::Full, outcomes })];
+        let [page, readme] = parts(&runs);
         assert!(readme.contains("| Put, one client: p99 latency | 9.0 | 1.0 | 9.0 |\n\n"), "{readme}");
         let order = ["it broke", "is worse", "| 9.0 |", "| 2.0 |", "is better", "| 0.050 |", "no result"];
         assert!(order.map(|text| page.find(text).unwrap()).is_sorted() && !page.contains("its log"), "{page}");

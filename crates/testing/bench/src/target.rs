@@ -9,7 +9,7 @@ use prost::Message;
 use rustix::process::{Pid, setpriority_process};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::network::Mode;
-use stentor_harness::process::{Processes, Server};
+use stentor_harness::process::{Processes, Server, disk};
 use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::{MemberAddRequest, MemberRemoveRequest, StatusRequest, StatusResponse};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -27,6 +27,8 @@ use crate::load::users::Administrator;
 pub(crate) const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// A quota that no large store reaches.
 pub(crate) const LARGE_QUOTA: &str = "--quota-backend-bytes=1099511627776";
+/// The setting that kubeadm gives its etcd.
+const KUBEADM: &str = "--watch-progress-notify-interval=5s";
 /// Environment variable that limits the number of log entries before both servers flush them into the store.
 const SNAPSHOT_COUNT: &str = "ETCD_SNAPSHOT_COUNT";
 
@@ -36,6 +38,8 @@ pub(crate) enum Setup {
     Single,
     /// A single member that requires TLS and client certificates.
     Tls,
+    /// Such a member with [`KUBEADM`]. The row starts Kubernetes on it.
+    Kwok,
     /// A single member with authentication. Clients call as a user whose role has access to all keys.
     Auth,
     /// Three members.
@@ -66,8 +70,7 @@ pub(crate) struct Target {
     pub(crate) is_stentor: bool,
     /// What the peer has sustained at full load, if this round offers both servers the same rates.
     pub(crate) sustained: Figures,
-    /// Keeps the servers' files.
-    _certificates: Option<Certificates>,
+    pub(crate) certificates: Option<Certificates>,
     /// Keeps the slow links between the servers open.
     _links: Option<Processes>,
 }
@@ -80,12 +83,15 @@ impl Target {
 
     /// Starts servers of `binary` with empty data directories. Their relays will be those of `stentor`.
     pub(crate) async fn start(binary: &Path, setup: Setup, stentor: &Path) -> Result<Target> {
-        let certificates = (setup == Setup::Tls).then(Certificates::new).transpose()?;
+        let certificates = matches!(setup, Setup::Tls | Setup::Kwok).then(Certificates::new).transpose()?;
         let tls_flags = certificates.as_ref().map(Certificates::server_flags).unwrap_or_default();
         let flags: Vec<&str> = tls_flags.iter().map(String::as_str).chain([QUOTA]).collect();
         let mut target = Target::of_servers(match setup {
             Setup::Single | Setup::Auth => vec![Server::start(binary, &flags)?],
             Setup::Tls => vec![Server::start_with(binary, &flags, |server| server.https = true)?],
+            Setup::Kwok => {
+                vec![Server::start_with(binary, &[&flags[..], &[KUBEADM]].concat(), |server| server.https = true)?]
+            }
             Setup::Cluster => Server::start_cluster(binary, 3, &flags)?,
             Setup::Large => vec![Server::start(binary, &[LARGE_QUOTA])?],
             Setup::LargeCluster => Server::start_cluster(binary, 3, &[LARGE_QUOTA])?,
@@ -101,7 +107,7 @@ impl Target {
         }
         let relay_binary = Some(stentor.to_owned());
         let is_stentor = Version::of(binary)?.stentor;
-        Ok(Target { relay_binary, is_stentor, _certificates: certificates, ..target })
+        Ok(Target { relay_binary, is_stentor, certificates, ..target })
     }
 
     async fn apart(binary: &Path, distance: Duration) -> Result<Target> {
@@ -258,7 +264,7 @@ impl Target {
 
     /// Returns the disk usage of the first member in bytes.
     pub(crate) fn on_disk(&self) -> Result<f64> {
-        Ok(account::on_disk(&self.server()?.data_dir())? as f64)
+        Ok(disk::usage(&self.server()?.data_dir())? as f64)
     }
 
     /// Returns whether the processes are known, so that their CPU time and memory can be measured.

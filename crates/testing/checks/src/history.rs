@@ -160,9 +160,9 @@ impl History {
                 by_revision.entry(revision).or_default().push(operation);
             }
         }
-        let mut causes = Causes::default();
+        let mut causes = Causes { unconfirmed: self.unconfirmed_deletes(), ..Causes::default() };
         for (lineage, log) in logs.iter().enumerate() {
-            let mut state = StoreAt { log, lineage, pairs: log.pairs_at(log.base), revision: 0 };
+            let mut state = StoreAt::base(log, lineage);
             let mut before = state.pairs.clone();
             for revision in log.base..=log.revision {
                 state.revision = revision;
@@ -190,6 +190,16 @@ impl History {
         Checked { wrong, expiries }
     }
 
+    /// Returns the operations that may have deleted keys although no response says so, with their indices.
+    fn unconfirmed_deletes(&self) -> Vec<(usize, &Operation)> {
+        let is_unconfirmed = |operation: &Operation| match operation.request {
+            ClientRequest::Delete(_) | ClientRequest::Txn { .. } => operation.response.is_none(),
+            ClientRequest::Revoke(_) => true,
+            ClientRequest::Put { .. } | ClientRequest::Read { .. } => false,
+        };
+        self.operations.iter().enumerate().filter(|(_, operation)| is_unconfirmed(operation)).collect()
+    }
+
     /// Checks that the effect of a revision was requested before, and only once. Returns true if an expired lease
     /// caused it instead.
     fn check_cause(
@@ -197,7 +207,7 @@ impl History {
         state: &StoreAt<'_>,
         before: &Pairs,
         is_claimed: bool,
-        causes: &mut Causes,
+        causes: &mut Causes<'_>,
     ) -> Result<bool, String> {
         let changes = state.log.at(state.revision);
         let values: BTreeSet<_> = changes.iter().filter_map(|c| c.after.as_ref()).map(|p| writer(&p.value)).collect();
@@ -219,11 +229,11 @@ impl History {
         let is_possible = |operation: &Operation| {
             let at = operation.response.as_ref().map(|(revision, _)| *revision);
             operation.known < state.revision
-                && at.is_none_or(|at| at == state.revision && matches!(operation.request, ClientRequest::Revoke(_)))
+                && at.is_none_or(|at| at == state.revision)
                 && state.check_effect(before, &operation.request).is_ok()
         };
-        let possible = self.operations.iter().enumerate().filter(|(_, operation)| is_possible(operation));
-        let candidates: Vec<_> = possible.map(|(at, _)| at).collect();
+        let possible = causes.unconfirmed.iter().filter(|(_, operation)| is_possible(operation));
+        let candidates: Vec<_> = possible.map(|(at, _)| *at).collect();
         let expiry = self.check_expiry(state, before);
         if candidates.is_empty() {
             return expiry.map(|()| true);
@@ -253,14 +263,16 @@ impl History {
 
 /// The operations that have caused a revision so far, by index.
 #[derive(Default)]
-struct Causes {
+struct Causes<'a> {
     /// These are identified by their values.
     puts: BTreeSet<usize>,
     /// Each is assigned to a revision that only deletes, and maps to all operations that could have caused it.
     deletes: BTreeMap<usize, Vec<usize>>,
+    /// The operations that can be assigned in this way.
+    unconfirmed: Vec<(usize, &'a Operation)>,
 }
 
-impl Causes {
+impl Causes<'_> {
     /// Assigns one of the `candidates` to a revision, and reassigns earlier revisions if necessary (an augmenting path
     /// in a bipartite matching). Returns false if there are more revisions than operations.
     fn assign_delete(&mut self, candidates: Vec<usize>, tried: &mut BTreeSet<usize>) -> bool {
@@ -285,10 +297,20 @@ struct StoreAt<'a> {
     log: &'a Log,
     lineage: usize,
     pairs: Pairs,
+    /// The keys that have a lease at any revision of the log. A large store has too many others to search them.
+    leased: BTreeSet<String>,
     revision: i64,
 }
 
 impl StoreAt<'_> {
+    fn base(log: &Log, lineage: usize) -> StoreAt<'_> {
+        let pairs = log.pairs_at(log.base);
+        let written = log.changes.iter().filter_map(|change| Some((&change.key, change.after.as_ref()?)));
+        let leased = pairs.iter().chain(written).filter(|(_, pair)| pair.lease != 0);
+        let leased = leased.map(|(key, _)| key.clone()).collect();
+        StoreAt { log, lineage, pairs, leased, revision: log.base }
+    }
+
     /// Checks that a response is correct at this revision. Returns whether the operation caused the revision.
     fn check_response(&self, before: &Pairs, operation: &Operation) -> Result<bool, String> {
         let Some((revision, response)) = &operation.response else { return Ok(false) };
@@ -317,7 +339,7 @@ impl StoreAt<'_> {
         };
         if !writes {
             return match &operation.request {
-                ClientRequest::Delete(keys) if self.pairs.keys().any(|key| keys.contains(key)) => {
+                ClientRequest::Delete(keys) if keys.select(&self.pairs).next().is_some() => {
                     Err("the request should have deleted keys".to_owned())
                 }
                 ClientRequest::Txn { key, unless_changed_after, .. }
@@ -341,8 +363,7 @@ impl StoreAt<'_> {
     }
 
     fn check_read(&self, keys: &Keys, read: &Pairs) -> Result<(), String> {
-        let right = self.pairs.iter().filter(|(key, _)| keys.contains(key));
-        if right.eq(read.iter()) {
+        if keys.select(&self.pairs).eq(read.iter()) {
             Ok(())
         } else {
             Err("the result doesn't match the state at this revision".to_owned())
@@ -353,9 +374,7 @@ impl StoreAt<'_> {
     fn check_effect(&self, before: &Pairs, request: &ClientRequest) -> Result<(), String> {
         let writes: Vec<(String, Option<(Bytes, i64)>)> = match request {
             ClientRequest::Put { key, value, lease } => vec![(key.clone(), Some((value.clone(), *lease)))],
-            ClientRequest::Delete(keys) => {
-                before.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None)).collect()
-            }
+            ClientRequest::Delete(keys) => keys.select(before).map(|(key, _)| (key.clone(), None)).collect(),
             ClientRequest::Txn { key, unless_changed_after, writes, lease } => {
                 if modified(before, key) != *unless_changed_after {
                     return Err("the transaction should have had no effect".to_owned());
@@ -364,8 +383,8 @@ impl StoreAt<'_> {
                 kept.map(|(key, value)| (key.clone(), value.clone().map(|value| (value, *lease)))).collect()
             }
             ClientRequest::Revoke(lease) => {
-                let attached = before.iter().filter(|(_, pair)| pair.lease == *lease);
-                attached.map(|(key, _)| (key.clone(), None)).collect()
+                let is_attached = |key: &&String| before.get(*key).is_some_and(|pair| pair.lease == *lease);
+                self.leased.iter().filter(is_attached).map(|key| (key.clone(), None)).collect()
             }
             ClientRequest::Read { .. } => return Err("a read has no effect".to_owned()),
         };

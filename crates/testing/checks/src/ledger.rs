@@ -144,9 +144,8 @@ impl Seen {
 
     /// Compares the events with the log, and checks a cancellation by compaction.
     fn check(&self, log: &Log, is_settled: bool) -> Result<(), String> {
-        let due = log.changes.iter().filter(|change| {
-            change.revision >= self.start() && selects(&self.request, change.key.as_bytes(), change.after.is_some())
-        });
+        let later = log.changes_from(self.start()).iter();
+        let due = later.filter(|change| selects(&self.request, change.key.as_bytes(), change.after.is_some()));
         let mut checker = WatchChecker::new(due, self.request.prev_kv);
         let complete = self.events.get(..self.complete).ok_or("more complete events than events")?;
         if let Some(last) = complete.last() {

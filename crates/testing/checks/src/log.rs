@@ -157,6 +157,11 @@ impl Log {
         self.changes.get(self.places(revision)).unwrap_or_default()
     }
 
+    /// The changes of a revision and of all later ones.
+    pub fn changes_from(&self, revision: i64) -> &[Change] {
+        self.changes.split_at(self.changes.partition_point(|change| change.revision < revision)).1
+    }
+
     /// Current state of a key.
     pub fn pair(&self, key: &str) -> Option<&Pair> {
         self.pairs.get(key)

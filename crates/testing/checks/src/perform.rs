@@ -11,17 +11,37 @@ use stentor_proto::etcdserverpb::{
 };
 use stentor_proto::mvccpb::KeyValue;
 use tonic::Status;
-use tonic::transport::Channel;
+use tonic::client::GrpcService;
+use tonic::codegen::Body;
 
 use crate::history::{ClientRequest, ClientResponse, Pairs};
 use crate::log::Pair;
+
+/// A channel, which may have an interceptor.
+pub trait Connection:
+    GrpcService<
+        tonic::body::Body,
+        Error = tonic::transport::Error,
+        ResponseBody: Body<Data = Bytes, Error = Status> + Send + 'static,
+    > + Clone
+{
+}
+
+impl<T> Connection for T where
+    T: GrpcService<
+            tonic::body::Body,
+            Error = tonic::transport::Error,
+            ResponseBody: Body<Data = Bytes, Error = Status> + Send + 'static,
+        > + Clone
+{
+}
 
 /// Performs an operation with a single call. Returns its revision and response.
 ///
 /// # Errors
 /// The error of the call. The operation may have taken effect, or may do so later. The same applies if the future is
 /// dropped.
-pub async fn perform(channel: Channel, request: &ClientRequest) -> Result<(i64, ClientResponse), Status> {
+pub async fn perform(channel: impl Connection, request: &ClientRequest) -> Result<(i64, ClientResponse), Status> {
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let (header, done) = match request.clone() {
         ClientRequest::Put { key, value, lease } => {
@@ -56,7 +76,7 @@ pub async fn perform(channel: Channel, request: &ClientRequest) -> Result<(i64, 
 ///
 /// # Errors
 /// The error of the call.
-pub async fn grant(channel: Channel, ttl: i64) -> Result<LeaseGrantResponse, Status> {
+pub async fn grant(channel: impl Connection, ttl: i64) -> Result<LeaseGrantResponse, Status> {
     Ok(LeaseClient::new(channel).lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner())
 }
 
@@ -64,7 +84,7 @@ pub async fn grant(channel: Channel, ttl: i64) -> Result<LeaseGrantResponse, Sta
 ///
 /// # Errors
 /// The error of the call.
-pub async fn renew(channel: Channel, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+pub async fn renew(channel: impl Connection, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let once = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
     let mut responses = LeaseClient::new(channel).lease_keep_alive(once).await?.into_inner();
     responses.message().await?.ok_or_else(|| Status::unavailable("no response"))

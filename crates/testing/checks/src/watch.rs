@@ -27,7 +27,7 @@ impl Selection {
 
     /// Returns the changes that a watch must deliver, starting at a revision.
     pub fn due<'a>(&'a self, log: &'a Log, start: i64) -> impl Iterator<Item = &'a Change> {
-        log.changes.iter().filter(move |change| change.revision >= start && self.matches(change))
+        log.changes_from(start).iter().filter(|change| self.matches(change))
     }
 }
 

@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use stentor_checks::history::Pairs;
 use stentor_checks::keys::Keys;
 use stentor_checks::perform::pairs;
+use stentor_harness::auth::{self, SharedToken};
 use stentor_proto::etcdserverpb::RangeRequest;
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -16,17 +17,22 @@ use stentor_proto::etcdserverpb::watch_client::WatchClient;
 use stentor_proto::v3electionpb::election_client::ElectionClient;
 use stentor_proto::v3lockpb::lock_client::LockClient;
 use tonic::Status;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
+
+/// A channel whose calls have the token of its client, once that has logged in.
+pub type Calls = InterceptedService<Channel, SharedToken>;
 
 /// Clients that share a connection.
 #[derive(Clone)]
 #[allow(missing_docs)]
 pub struct Client {
     pub channel: Channel,
-    pub kv: KvClient<Channel>,
-    pub watch: WatchClient<Channel>,
-    pub lease: LeaseClient<Channel>,
-    pub maintenance: MaintenanceClient<Channel>,
+    pub(crate) token: SharedToken,
+    pub kv: KvClient<Calls>,
+    pub watch: WatchClient<Calls>,
+    pub lease: LeaseClient<Calls>,
+    pub maintenance: MaintenanceClient<Calls>,
     pub cluster: ClusterClient<Channel>,
     pub auth: AuthClient<Channel>,
     pub lock: LockClient<Channel>,
@@ -53,6 +59,17 @@ impl Client {
         Ok(Client::on(address.connect_timeout(Duration::from_secs(1)).connect_lazy()))
     }
 
+    /// Logs in as a user of [`auth::set_up`], for all clones of this client.
+    pub(crate) async fn log_in(&self, user: &str) -> Result<(), Status> {
+        let token = auth::try_log_in(self.channel.clone(), user).await?;
+        *self.token.0.lock() = token;
+        Ok(())
+    }
+
+    pub(crate) fn calls(&self) -> Calls {
+        InterceptedService::new(self.channel.clone(), self.token.clone())
+    }
+
     /// Returns the store's revision, by a linearizable read.
     pub(crate) async fn revision(&self) -> Result<i64, Status> {
         let range = RangeRequest { key: "none".into(), ..RangeRequest::default() };
@@ -70,16 +87,19 @@ impl Client {
     }
 
     fn on(channel: Channel) -> Client {
+        let token = SharedToken::default();
+        let calls = InterceptedService::new(channel.clone(), token.clone());
         Client {
-            kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
-            watch: WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
-            lease: LeaseClient::new(channel.clone()),
-            maintenance: MaintenanceClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
+            kv: KvClient::new(calls.clone()).max_decoding_message_size(usize::MAX),
+            watch: WatchClient::new(calls.clone()).max_decoding_message_size(usize::MAX),
+            lease: LeaseClient::new(calls.clone()),
+            maintenance: MaintenanceClient::new(calls).max_decoding_message_size(usize::MAX),
             cluster: ClusterClient::new(channel.clone()),
             auth: AuthClient::new(channel.clone()),
             lock: LockClient::new(channel.clone()),
             election: ElectionClient::new(channel.clone()),
             channel,
+            token,
         }
     }
 }

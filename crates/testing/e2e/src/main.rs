@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, Subcommand};
+use stentor_e2e::chaos::endurance;
 use stentor_e2e::differential::{Coverage, Options, document, run};
 use stentor_e2e::{chaos, crash, failpoints};
 use stentor_harness::process::Postgres;
@@ -32,6 +33,8 @@ enum Command {
     },
     /// Attack a cluster of three servers while a well-behaved client uses it
     Soak(Soak),
+    /// Keep a cluster with a large store under load for hours, and check that nothing keeps growing
+    Endurance(endurance::Options),
     /// Crash the server at each of its failpoints
     Failpoints(Failpoints),
     /// Run a command with the URL of a new PostgreSQL in STENTOR_TEST_JOURNAL
@@ -144,7 +147,8 @@ fn main() -> ExitCode {
 
 /// Runs a command on a single thread, because servers end with the thread that started them.
 fn begin(command: Command) -> Result<()> {
-    if !cfg!(target_os = "linux") && matches!(command, Command::Chaos { .. } | Command::Soak(_)) {
+    if !cfg!(target_os = "linux") && matches!(command, Command::Chaos { .. } | Command::Soak(_) | Command::Endurance(_))
+    {
         stentor_harness::skip(&format!("{} needs Linux", std::env::args().collect::<Vec<_>>().join(" ")));
         return Ok(());
     }
@@ -166,6 +170,7 @@ async fn run_command(command: Command) -> Result<()> {
         }
         Command::Chaos { cluster, postgres } => chaos::run(&chaos::Options { postgres, ..cluster.options() }).await,
         Command::Soak(args) => chaos::soak::run(&args.cluster.options(), args.only.as_deref(), args.max_slowdown).await,
+        Command::Endurance(options) => endurance::run(&options).await,
         Command::Failpoints(args) => {
             let options = failpoints::Options { server: args.server, seed: args.seed };
             failpoints::run(&options).await.map(|report| print!("{report}"))

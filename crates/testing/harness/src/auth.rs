@@ -1,6 +1,9 @@
 //! Users and tokens for tests with authentication.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use stentor_proto::authpb::{Permission, permission::Type};
 use stentor_proto::etcdserverpb::auth_client::AuthClient;
 use stentor_proto::etcdserverpb::{
@@ -13,7 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 /// Sends a token with each call.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Token(pub String);
 
 impl Interceptor for Token {
@@ -22,6 +25,16 @@ impl Interceptor for Token {
             request.metadata_mut().insert("token", self.0.parse().unwrap());
         }
         Ok(request)
+    }
+}
+
+/// A token that a new login can replace in all clones. It is empty at first.
+#[derive(Clone, Debug, Default)]
+pub struct SharedToken(pub Arc<Mutex<Token>>);
+
+impl Interceptor for SharedToken {
+    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        self.0.lock().call(request)
     }
 }
 
@@ -49,6 +62,14 @@ pub async fn set_up(channel: Channel) {
 
 /// Logs a user in with the password that [`set_up`] has chosen.
 pub async fn log_in(channel: Channel, name: &str) -> Token {
+    try_log_in(channel, name).await.unwrap()
+}
+
+/// Like [`log_in`], for a member that may be down.
+///
+/// # Errors
+/// The error of the call.
+pub async fn try_log_in(channel: Channel, name: &str) -> Result<Token, Status> {
     let request = AuthenticateRequest { name: name.to_owned(), password: format!("{name}'s") };
-    Token(AuthClient::new(channel).authenticate(request).await.unwrap().into_inner().token)
+    Ok(Token(AuthClient::new(channel).authenticate(request).await?.into_inner().token))
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::auth::SharedToken;
 use crate::network::Network;
 use crate::requests::{get, put, revision};
 
@@ -77,9 +78,14 @@ pub trait Cluster: Send + Sync {
         })
     }
 
+    /// Returns the token with which [`Cluster::status`] calls a member.
+    fn token(&self, _member: usize) -> SharedToken {
+        SharedToken::default()
+    }
+
     /// Returns the status of a member.
     fn status(&self, member: usize) -> BoxFuture<'static, Result<StatusResponse>> {
-        let mut maintenance = MaintenanceClient::new(self.channel(member));
+        let mut maintenance = MaintenanceClient::with_interceptor(self.channel(member), self.token(member));
         Box::pin(async move { Ok(timeout(STATUS_TIMEOUT, maintenance.status(StatusRequest {})).await??.into_inner()) })
     }
 

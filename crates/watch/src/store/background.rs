@@ -61,7 +61,8 @@ pub(crate) fn upkeep(store: &Arc<Store>, messages: &Receiver<Option<()>>) {
 /// Returns the pause until the next step.
 fn step(store: &Store) -> Result<Duration, stentor_mvcc::Error> {
     match store.compact_step(STEP_RECORDS)? {
-        CompactionStep::Worked { .. } | CompactionStep::Finished(_) => return Ok(STEP_PAUSE),
+        CompactionStep::Worked { .. } => return Ok(STEP_PAUSE),
+        CompactionStep::Finished(_) => return store.shrink_files().map(|()| STEP_PAUSE),
         CompactionStep::Idle if store.wants_index_checkpoint() => store.checkpoint_index()?,
         CompactionStep::Idle | CompactionStep::Waiting => {}
     }

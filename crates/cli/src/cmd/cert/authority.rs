@@ -1,15 +1,16 @@
 //! Signs certificates. The time is an argument, and files are passed as text.
 
+use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyIdMethod, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType, DnValue, IsCa,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use sha2::{Digest as _, Sha256};
 use x509_parser::der_parser::asn1_rs::Tag;
-use x509_parser::pem::Pem;
-use x509_parser::prelude::{ParsedExtension, X509Certificate};
+use x509_parser::pem::{Pem, parse_x509_pem};
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _, ParsedExtension, X509Certificate};
 
 use super::subject::Subject;
 use crate::failure::Failure;
@@ -41,6 +42,8 @@ pub(super) enum Error {
     ForeignCertificate,
     #[error("only a ca.crt as `cert ca` has written it can be renewed")]
     ForeignAuthority,
+    #[error("ca.crl is not a list of revoked certificates in PEM format")]
+    NotRevocationList,
     #[error("can't create a certificate: {0}")]
     Signing(#[from] rcgen::Error),
 }
@@ -67,7 +70,39 @@ pub(super) struct Authority {
 pub(super) struct Issued {
     pub(super) certificate: String,
     pub(super) key: String,
+    pub(super) serial: Serial,
     pub(super) expires: SystemTime,
+}
+
+/// The serial number of a certificate. It is written in hexadecimal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Serial(u128);
+
+impl Serial {
+    /// Derives the number from a new key, which makes it unique.
+    fn of(key: &KeyPair) -> Serial {
+        let digest = Sha256::digest(key.public_key_raw());
+        Serial(digest.iter().take(size_of::<u128>()).fold(0, |number, byte| (number << 8) | u128::from(*byte)))
+    }
+
+    pub(super) fn parse(text: &str) -> Option<Serial> {
+        u128::from_str_radix(text, 16).ok().map(Serial)
+    }
+
+    fn number(self) -> SerialNumber {
+        serial_number(&self.0.to_be_bytes())
+    }
+}
+
+impl fmt::Display for Serial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032X}", self.0)
+    }
+}
+
+/// Returns a serial number without leading zeros, so that equal numbers compare as equal.
+fn serial_number(bytes: &[u8]) -> SerialNumber {
+    bytes.iter().copied().skip_while(|byte| *byte == 0).collect::<Vec<_>>().into()
 }
 
 impl Authority {
@@ -101,7 +136,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         // The default serial number is derived from the key, so a renewal would repeat it.
-        params.serial_number = Some(u64::try_from(since_epoch(now).as_micros()).unwrap_or(u64::MAX).into());
+        params.serial_number = Some(number_at(now));
         set_lifetime(&mut params, now, now + validity);
         Authority::load(&params.self_signed(key)?.pem(), &key.serialize_pem())
     }
@@ -140,10 +175,49 @@ impl Authority {
         let expires = self.expires.min(now + validity);
         set_lifetime(&mut params, now, expires);
         let key = KeyPair::generate()?;
+        let serial = Serial::of(&key);
+        params.serial_number = Some(serial.number());
         let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key))?.pem();
         // Verifiers compare the bytes of names, and not every name can be encoded again in the same way.
         self.subject_of(&certificate).map_err(|_| Error::UnsupportedName)?;
-        Ok(Issued { certificate, key: key.serialize_pem(), expires })
+        Ok(Issued { certificate, key: key.serialize_pem(), serial, expires })
+    }
+
+    /// Returns a list of revoked certificates, with those of an earlier list and with `serials`.
+    pub(super) fn revoke(&self, earlier: Option<&str>, serials: &[Serial], now: SystemTime) -> Result<String, Error> {
+        if self.expires <= now {
+            return Err(Error::Expired);
+        }
+        let date = |time| date_time_ymd(1970, 1, 1) + since_epoch(time);
+        let entry = |serial_number, revocation_time| RevokedCertParams {
+            serial_number,
+            revocation_time,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let mut revoked_certs = Vec::new();
+        if let Some(earlier) = earlier {
+            let (_, block) = parse_x509_pem(earlier.as_bytes()).map_err(|_| Error::NotRevocationList)?;
+            let (_, list) =
+                CertificateRevocationList::from_der(&block.contents).map_err(|_| Error::NotRevocationList)?;
+            for old in list.iter_revoked_certificates() {
+                revoked_certs.push(entry(serial_number(old.raw_serial()), old.revocation_date.to_datetime()));
+            }
+        }
+        for number in serials.iter().map(|serial| serial.number()) {
+            if revoked_certs.iter().all(|old| old.serial_number != number) {
+                revoked_certs.push(entry(number, date(now)));
+            }
+        }
+        let list = CertificateRevocationListParams {
+            this_update: date(now - BACKDATED),
+            next_update: date(self.expires),
+            crl_number: number_at(now),
+            issuing_distribution_point: None,
+            revoked_certs,
+            key_identifier_method: self.params.key_identifier_method.clone(),
+        };
+        Ok(list.signed_by(&Issuer::from_params(&self.params, &self.key))?.pem()?)
     }
 
     /// Returns the subject of a certificate that names this CA as its issuer.
@@ -182,6 +256,11 @@ fn name_of(certificate: &X509Certificate<'_>) -> Option<DistinguishedName> {
 fn set_lifetime(params: &mut CertificateParams, now: SystemTime, expires: SystemTime) {
     params.not_before = date_time_ymd(1970, 1, 1) + since_epoch(now).saturating_sub(BACKDATED);
     params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(expires);
+}
+
+/// Returns a number that grows with the time.
+fn number_at(now: SystemTime) -> SerialNumber {
+    u64::try_from(since_epoch(now).as_micros()).unwrap_or(u64::MAX).into()
 }
 
 fn since_epoch(time: SystemTime) -> Duration {

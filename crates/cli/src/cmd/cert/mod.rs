@@ -1,4 +1,4 @@
-//! `cert`: creates and renews a certificate authority, and the certificates of members and clients.
+//! `cert`: manages a certificate authority, and the certificates of members and clients.
 
 mod authority;
 mod subject;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
-use self::authority::{Authority, Issued};
+use self::authority::{Authority, Issued, Serial};
 use self::subject::Subject;
 use crate::failure::{Exit, Failure, Result, io_text};
 use crate::go;
@@ -21,10 +21,17 @@ use crate::tls::{CA_CERTIFICATE, CA_KEY, CERTIFICATE, KEY};
 const CA_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 const VALIDITY: Duration = Duration::from_secs(730 * 86_400);
 
+/// The list of revoked certificates, which the server reads from its `--cert-dir`.
+const CA_REVOKED: &str = "ca.crl";
+
+/// A line with the serial number and the name for each certificate. One that was renewed stays valid, so it must be
+/// possible to revoke it.
+const CA_ISSUED: &str = "ca.issued";
+
 const PUBLIC: u32 = 0o644;
 const PRIVATE: u32 = 0o600;
 
-/// Create and renew certificates for members and clients
+/// Create, renew and revoke certificates for members and clients
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Each certificate gets a directory with ca.crt, tls.crt and tls.key, for --cert-dir of the server and
@@ -89,6 +96,12 @@ enum Command {
         #[arg(long)]
         ca: bool,
     },
+    /// Revoke all certificates that these members and users have received so far
+    Revoke {
+        /// Members and users
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+    },
 }
 
 fn lifetime(text: &str) -> Result<Duration, String> {
@@ -124,6 +137,7 @@ impl Directory {
             Command::Member { name, hosts, force } => self.create(Subject::member(&name, &hosts)?, name, force),
             Command::Client { name, force } => self.create(Subject::client(&name)?, name, force),
             Command::Renew { names, ca } => self.renew(names, ca),
+            Command::Revoke { names } => self.revoke(&names),
         }
     }
 
@@ -174,11 +188,48 @@ impl Directory {
         show("Copy the new files over the old ones. Members use them without a restart\n")
     }
 
+    fn revoke(&self, names: &[String]) -> Result<()> {
+        let authority = self.authority()?;
+        let issued = self.read_optional(CA_ISSUED)?.unwrap_or_default();
+        let mut serials = Vec::new();
+        for name in names {
+            let own = issued.lines().filter_map(|line| line.split_once(' ')).filter(|(_, owner)| owner == name);
+            let own: Option<Vec<_>> = own.map(|(serial, _)| Serial::parse(serial)).collect();
+            let file = self.path.join(CA_ISSUED);
+            match own {
+                None => return Err(Failure::error(format!("{} has an invalid line for {name:?}", file.display()))),
+                Some(own) if own.is_empty() => {
+                    return Err(Failure::error(format!("{} has no certificate for {name:?}", file.display())));
+                }
+                Some(own) => serials.extend(own),
+            }
+        }
+        let list = authority.revoke(self.read_optional(CA_REVOKED)?.as_deref(), &serials, self.now)?;
+        write(&self.path, CA_REVOKED, &list, PUBLIC)?;
+        for name in self.names()? {
+            write(&self.path.join(name), CA_REVOKED, &list, PUBLIC)?;
+        }
+        show(format!(
+            "Revoked the certificates of {}. Replace them with `cert renew`, or delete their directories\n\
+             Copy {} to the --cert-dir of all members and relays, and restart them one at a time\n",
+            names.join(", "),
+            self.path.join(CA_REVOKED).display()
+        ))
+    }
+
     fn issue(&self, authority: &Authority, subjects: &Subjects) -> Result<()> {
         let validity = self.valid_for.unwrap_or(VALIDITY);
+        let mut issued = self.read_optional(CA_ISSUED)?.unwrap_or_default();
+        let revoked = self.read_optional(CA_REVOKED)?;
         for (name, subject) in subjects {
-            let Issued { certificate, key, expires } = authority.issue(subject, self.now, validity)?;
+            let Issued { certificate, key, serial, expires } = authority.issue(subject, self.now, validity)?;
             let dir = self.directory_of(name)?;
+            // The record comes first, so that no certificate exists without one.
+            issued += &format!("{serial} {name}\n");
+            write(&self.path, CA_ISSUED, &issued, PUBLIC)?;
+            if let Some(list) = &revoked {
+                write(&dir, CA_REVOKED, list, PUBLIC)?;
+            }
             write(&dir, CA_CERTIFICATE, &authority.pem, PUBLIC)?;
             write(&dir, KEY, &key, PRIVATE)?;
             write(&dir, CERTIFICATE, &certificate, PUBLIC)?;
@@ -200,6 +251,13 @@ impl Directory {
             .map_err(|why| Failure::error(format!("can't use the CA in {}: {why}", self.path.display())))
     }
 
+    /// Reads a file of the CA that may not exist yet.
+    fn read_optional(&self, name: &str) -> Result<Option<String>> {
+        let path = self.path.join(name);
+        let exists = path.try_exists().map_err(failed("read", &path))?;
+        exists.then(|| read(&path)).transpose()
+    }
+
     /// Returns the names of all directories with a certificate.
     fn names(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
@@ -214,7 +272,7 @@ impl Directory {
     }
 
     fn directory_of(&self, name: &str) -> Result<PathBuf> {
-        if ["", ".", "..", CA_KEY, CA_CERTIFICATE].contains(&name)
+        if ["", ".", "..", CA_KEY, CA_CERTIFICATE, CA_REVOKED, CA_ISSUED].contains(&name)
             || name.contains(|c: char| c == '/' || c.is_control())
         {
             return Err(Failure::args(format!("{name:?} can't be the name of a directory in {}", self.path.display())));

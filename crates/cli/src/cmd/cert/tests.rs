@@ -3,7 +3,7 @@ use std::time::UNIX_EPOCH;
 
 use clap::{FromArgMatches as _, Subcommand as _};
 use x509_parser::pem::parse_x509_pem;
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{ASN1Time, X509Certificate};
 
 use super::*;
 use crate::tls::refuse_directory_of_ca;
@@ -66,11 +66,12 @@ fn mistakes_are_explained_and_change_nothing() {
         ("member m https://m:2379", "without a scheme or port"),
         ("member m 0.0.0.0", "name the addresses"),
         ("renew a b", "can't read"),
+        ("revoke a b", "no certificate for \"b\""),
     ] {
         let message = run(dir, 0, line).unwrap_err();
         assert!(message.contains(expected), "{line}: {message}");
     }
-    assert_eq!((keys(), fs::read_dir(dir).unwrap().count()), (before, 3));
+    assert_eq!((keys(), fs::read_dir(dir).unwrap().count()), (before, 4));
     assert!(refuse_directory_of_ca(dir).is_err() && refuse_directory_of_ca(&dir.join("a")).is_ok());
     assert!(lifetime("12m").is_err());
 
@@ -98,6 +99,31 @@ fn renewed_certificates_keep_their_names_and_never_outlive_the_ca() {
     assert!(run(dir, 4_000, "renew").unwrap_err().contains("the CA has expired"));
     run(dir, 4_000, "renew --ca").unwrap();
     assert_eq!((days(), identity()), ([4_730, 4_730, 7_650], before));
+}
+
+#[test]
+fn revoking_covers_renewed_certificates_and_keeps_earlier_entries() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let serial = |name: &str| inspect(dir.join(name).join(CERTIFICATE), |certificate| certificate.serial.clone());
+    let revoked = |name: &str| {
+        let (_, block) = parse_x509_pem(&fs::read(dir.join(name).join(CA_REVOKED)).unwrap()).unwrap();
+        let (_, list) = x509_parser::parse_x509_crl(&block.contents).unwrap();
+        let day = |time: ASN1Time| (time.timestamp() - START) / DAY;
+        Vec::from_iter(list.iter_revoked_certificates().map(|it| (it.serial().clone(), day(it.revocation_date))))
+    };
+    run(dir, 0, "ca --members m --clients a,b").unwrap();
+    let first = serial("a");
+    run(dir, 1, "renew a").unwrap();
+    run(dir, 2, "revoke a").unwrap();
+    run(dir, 3, "revoke a b").unwrap();
+    run(dir, 4, "member later").unwrap();
+    let expected = [(first, 2), (serial("a"), 2), (serial("b"), 3)];
+    for name in ["", "m", "later"] {
+        assert_eq!(revoked(name), expected, "{name}");
+    }
+    fs::write(dir.join(CA_REVOKED), "damaged").unwrap();
+    assert!(run(dir, 5, "revoke m").unwrap_err().contains("not a list"));
 }
 
 #[test]

@@ -2,25 +2,38 @@
 
 use std::time::Duration;
 
+use stentor_client::raw::Client;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-const LIMIT: u64 = 16 << 20;
+use crate::session::Session;
+
+const LIMIT: usize = 16 << 20;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the resident memory in bytes of the server at `authority`.
-pub(super) async fn resident_bytes(authority: &str) -> Result<u64, String> {
+/// Returns the resident memory in bytes of the server that `client` is connected to.
+pub(super) async fn resident_bytes(session: &Session, client: &Client) -> Result<u64, String> {
+    let metrics = if session.uses_tls() {
+        let client = client.clone().with_message_limits(LIMIT, LIMIT);
+        client.metrics().await.map_err(|error| error.to_string())?
+    } else {
+        fetch_with_http1(client.endpoint().authority()).await?.into()
+    };
+    find(&String::from_utf8_lossy(&metrics)).ok_or_else(|| "the server has no such metric".to_owned())
+}
+
+/// Without TLS, etcd takes every connection with HTTP/2 for gRPC.
+async fn fetch_with_http1(authority: &str) -> Result<Vec<u8>, String> {
     let fetch = async {
         let mut stream = TcpStream::connect(authority).await?;
         let request = format!("GET /metrics HTTP/1.0\r\nHost: {authority}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         let mut response = Vec::new();
-        stream.take(LIMIT).read_to_end(&mut response).await?;
+        stream.take(LIMIT as u64).read_to_end(&mut response).await?;
         std::io::Result::Ok(response)
     };
     let response = tokio::time::timeout(TIMEOUT, fetch).await.map_err(|_| "timed out")?;
-    let response = response.map_err(|e| e.to_string())?;
-    find(&String::from_utf8_lossy(&response)).ok_or_else(|| "the server has no such metric".to_owned())
+    response.map_err(|error| error.to_string())
 }
 
 fn find(metrics: &str) -> Option<u64> {

@@ -134,7 +134,7 @@ async fn datascale(session: &Session, common: &Common, prefix: String) -> Result
     let (writers, keys) = load(&common.load)?.datascale;
     let reserved = CheckKeys::reserve(session, prefix).await?;
     let resident = || async {
-        memory::resident_bytes(reserved.client.endpoint().authority())
+        memory::resident_bytes(session, &reserved.client)
             .await
             .map_err(|why| Failure::error(format!("FAIL: Could not read process_resident_memory_bytes: {why}")))
     };

@@ -61,7 +61,7 @@ pub(crate) async fn run(
             () = stop.cancelled() => return,
             flushed = flush_when_due(&local, next_flush, flush_after), if !is_cache => flushed.inspect(|()| {
                 next_flush = Instant::now() + pause;
-                backend.flushed();
+                backend.purge_log();
             }),
             _ = syncs.tick(), if is_cache => store.engine().sync().map_err(Into::into),
             _ = ticks.tick() => {

@@ -1,7 +1,8 @@
 //! Signed tokens (JSON Web Tokens), with the claims of etcd: `username`, `revision`, `exp` and `nbf`.
 //!
-//! Like etcd, this accepts a token of any issuer that has the key, and ignores all other claims. The configuration
-//! chooses the algorithm, and nothing in a token is decoded before its signature is verified.
+//! Like etcd, this accepts a token of any issuer that has the key, and ignores all other claims, unless an audience is
+//! configured. The configuration chooses the algorithm, and nothing in a token is decoded before its signature is
+//! verified.
 //! docs/design/decisions/0012 says why this doesn't use the crate `jsonwebtoken`.
 
 use std::fmt;
@@ -61,6 +62,7 @@ pub struct Jwt {
     algorithm: String,
     keys: Keys,
     ttl: Duration,
+    audience: Option<String>,
     verified: Cache<String, Claims>,
 }
 
@@ -78,14 +80,23 @@ impl Jwt {
     pub fn new(settings: &JwtSettings) -> Result<Jwt, JwtError> {
         let algorithm = if settings.sign_method == "Ed25519" { "EdDSA" } else { settings.sign_method.as_str() };
         let keys = Keys::new(algorithm, settings)?;
-        Ok(Jwt { algorithm: algorithm.to_owned(), keys, ttl: settings.ttl, verified: Cache::new(REMEMBERED) })
+        Ok(Jwt {
+            algorithm: algorithm.to_owned(),
+            keys,
+            ttl: settings.ttl,
+            audience: settings.audience.clone(),
+            verified: Cache::new(REMEMBERED),
+        })
     }
 
     /// Issues a token for a user whose password was verified as of an auth revision.
     pub(crate) fn issue(&self, user: &str, revision: u64, now_unix_ms: u64) -> Result<String, JwtError> {
         // Tokens are valid for at least a second, the unit of their times.
         let exp = now_unix_ms / 1000 + self.ttl.as_secs().max(1);
-        let claims = json!({"username": user, "revision": revision, "exp": exp});
+        let mut claims = json!({"username": user, "revision": revision, "exp": exp});
+        if let Some(audience) = &self.audience {
+            claims["aud"] = json!(audience);
+        }
         self.sign(&json!({"alg": self.algorithm, "typ": "JWT"}), &claims)
     }
 
@@ -116,6 +127,14 @@ impl Jwt {
         let claims = decode(claims)?;
         if header.get("alg")?.as_str()? != self.algorithm {
             return None;
+        }
+        if let Some(audience) = &self.audience {
+            // One name, or a list of them (RFC 7519, section 4.1.3).
+            let named = claims.get("aud")?;
+            let names = named.as_array().map_or(std::slice::from_ref(named), Vec::as_slice);
+            if !names.iter().any(|name| name == audience) {
+                return None;
+            }
         }
         // Numbers may have a fraction or an exponent. Times may be missing, but not of another type.
         let number = |claim: &Value| claim.as_f64().map(|number| number as u64);
@@ -159,6 +178,7 @@ mod tests {
             public_key: public.map(key),
             private_key: private.map(key),
             ttl: Duration::from_secs(300),
+            audience: None,
         }
     }
 
@@ -281,6 +301,21 @@ mod tests {
         let unsigned = token.rsplit_once('.').unwrap().0;
         for token in ["", "..", unsigned, &format!("{unsigned}."), &format!("{token}.")] {
             assert!(jwt.identify(token, NOW_MS).is_none(), "{token}");
+        }
+    }
+
+    #[test]
+    fn tokens_must_name_a_configured_audience() {
+        let shared = settings("HS256", Some("a secret".to_owned()), None);
+        let jwt = Jwt::new(&JwtSettings { audience: Some("ours".to_owned()), ..shared.clone() }).unwrap();
+        let is_valid = |token: Result<String, JwtError>| jwt.identify(&token.unwrap(), NOW_MS).is_some();
+        assert!(is_valid(jwt.issue("alice", 7, NOW_MS)));
+        assert!(!is_valid(Jwt::new(&shared).unwrap().issue("alice", 7, NOW_MS)));
+        for (audience, expected) in
+            [(json!(["other", "ours"]), true), (json!("other"), false), (json!([]), false), (json!(null), false)]
+        {
+            let claims = json!({"username": "alice", "revision": 7, "aud": audience});
+            assert_eq!(is_valid(jwt.sign(&json!({"alg": "HS256"}), &claims)), expected, "{audience}");
         }
     }
 

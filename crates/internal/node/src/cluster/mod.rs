@@ -8,6 +8,7 @@ mod join;
 mod lineage;
 mod reconfiguration;
 mod rejoin;
+mod version;
 
 use stentor_raft::Membership;
 use stentor_state::Members;
@@ -22,6 +23,7 @@ pub(crate) use self::join::{has_started, is_described};
 pub(crate) use self::lineage::{AccessNotice, awaited_lineage, new_lineage_id};
 pub(crate) use self::reconfiguration::{change_of, may_add, may_promote, may_remove};
 pub use self::rejoin::{Rejoin, RejoinError, Remembered};
+pub(crate) use self::version::VersionNotice;
 
 /// Returns the voters and learners recorded in the store.
 pub(crate) fn membership(members: &Members) -> Membership {

@@ -57,6 +57,14 @@ impl Halt {
         self.damage().is_some()
     }
 
+    /// Returns true if the data is intact, but needs a newer release.
+    pub fn is_too_new(&self) -> bool {
+        matches!(
+            self,
+            Halt::Store(Error::TooNew { .. }) | Halt::Entry(LogEntryError::TooNew(_) | LogEntryError::UnknownKind)
+        )
+    }
+
     /// Returns the damage that has caused this failure, if any.
     pub fn damage(&self) -> Option<Damage> {
         match self {

@@ -14,13 +14,14 @@ use stentor_proto::peerpb::Backlog;
 use stentor_proto::storagepb::log_entry::Op;
 use stentor_proto::{EtcdError, Revision};
 use stentor_state::{ApplyResponse, Caller};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use crate::admission::TICK;
+use crate::backend::Backend;
 use crate::effects::{Effect, Signal};
 use crate::error::{Halt, ProposeError};
 use crate::leases::Lessor;
@@ -46,6 +47,8 @@ pub struct Compactor {
     writes: Arc<Writes>,
     pub(crate) compacted: Arc<Signal>,
     reclaimed: watch::Sender<Reclaimed>,
+    /// Notified when a compaction has deleted its records.
+    deleted: Notify,
 }
 
 /// Progress of reclaiming space after compactions.
@@ -67,7 +70,7 @@ impl Compactor {
 
     pub(crate) fn new(local: Arc<LocalState>, writes: Arc<Writes>, compacted: Arc<Signal>) -> Compactor {
         let reclaimed = watch::Sender::new(Reclaimed { finished: local.store.compaction_finished(), blocker: None });
-        Compactor { local, writes, compacted, reclaimed }
+        Compactor { local, writes, compacted, reclaimed, deleted: Notify::new() }
     }
 
     /// Compacts history, and returns the current revision. A physical compaction waits until the space is reclaimed, or
@@ -180,6 +183,7 @@ impl Compactor {
                     let now = self.local.clock.unix_ms() / 1000;
                     self.local.metrics.mvcc.db_compaction_last.set(i64::try_from(now).unwrap_or(i64::MAX));
                     self.compaction_finished(revision);
+                    self.deleted.notify_one();
                     Duration::ZERO
                 }
                 Ok(CompactionStep::Idle) => {
@@ -197,6 +201,22 @@ impl Compactor {
             stop.run_until_cancelled(sleep(pause)).await;
         }
         self.compaction_stopped(EtcdError::Stopped.into());
+    }
+
+    /// Lets the log and the store's files shrink after each compaction, until stopped. Rewriting files can take minutes,
+    /// and neither the next compaction nor the end of a NOSPACE alarm should wait for that.
+    pub(crate) async fn shrink_files(self: Arc<Self>, backend: Arc<dyn Backend>, stop: CancellationToken) {
+        while stop.run_until_cancelled(self.deleted.notified()).await.is_some() {
+            backend.purge_log();
+            let store = self.local.store.clone();
+            let shrunk = self.local.environment.workers.blocking(move || store.shrink_files()).await;
+            // A shutdown interrupts the engine.
+            if let Ok(Err(error)) = shrunk
+                && !stop.is_cancelled()
+            {
+                warn!(%error, "can't shrink the store's files: retrying after the next compaction");
+            }
+        }
     }
 
     /// Compacts history automatically, as configured, until stopped.

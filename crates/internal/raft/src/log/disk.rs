@@ -186,7 +186,10 @@ impl Disk for SystemDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        self.opened(name, fs::OpenOptions::new().create_new(true))
+        let mut options = fs::OpenOptions::new();
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+        self.opened(name, options.create_new(true))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

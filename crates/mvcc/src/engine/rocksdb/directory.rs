@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
@@ -215,12 +216,12 @@ pub(crate) fn blob(directory: &Path, name: &str) -> PathBuf {
     directory.join(format!("STENTOR-{}", name.to_ascii_uppercase()))
 }
 
-/// Creates a directory durably.
+/// Creates a directory durably. It is private, since RocksDB leaves the permissions of its files to the umask.
 fn create(path: &Path) -> Result<(), EngineError> {
     if path.is_dir() {
         return Ok(());
     }
-    fs::create_dir_all(path).map_err(io_error("make directory", path))?;
+    fs::DirBuilder::new().mode(0o700).recursive(true).create(path).map_err(io_error("make directory", path))?;
     sync_directory(durable::parent(path))
 }
 

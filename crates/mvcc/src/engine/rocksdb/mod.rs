@@ -20,8 +20,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use ::rocksdb::properties::{
-    BACKGROUND_ERRORS, BLOCK_CACHE_USAGE, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_LIVE_DATA_SIZE, ESTIMATE_TABLE_READERS_MEM,
-    SIZE_ALL_MEM_TABLES,
+    AGGREGATED_TABLE_PROPERTIES, BACKGROUND_ERRORS, BLOCK_CACHE_USAGE, CUR_SIZE_ALL_MEM_TABLES,
+    ESTIMATE_LIVE_DATA_SIZE, ESTIMATE_TABLE_READERS_MEM, SIZE_ALL_MEM_TABLES,
 };
 use ::rocksdb::{
     ColumnFamily, CompactOptions, DB, DBRecoveryMode, FlushOptions, ReadOptions, ReadTier, WriteBatch, WriteOptions,
@@ -398,6 +398,18 @@ impl Engine for RocksDbEngine {
         let memory = unflushed + self.sum(BLOCK_CACHE_USAGE)? / 2 + self.sum(ESTIMATE_TABLE_READERS_MEM)?;
         let live = self.sum(ESTIMATE_LIVE_DATA_SIZE)? + self.sum(CUR_SIZE_ALL_MEM_TABLES)?;
         Ok(Sizes { total, live: live.min(total), memory })
+    }
+
+    fn uncompressed_history_bytes(&self) -> Result<u64, EngineError> {
+        let history = self.family(Family::History)?;
+        // In this order, a flush in between makes the result too high instead of too low.
+        let unflushed = self.db.property_int_value_cf(history, CUR_SIZE_ALL_MEM_TABLES).map_err(engine_error)?;
+        let tables = self.db.property_value_cf(history, AGGREGATED_TABLE_PROPERTIES).map_err(engine_error)?;
+        let bytes = tables.as_deref().and_then(|list| list.split("; ").find_map(|p| p.strip_prefix("raw value size=")));
+        match bytes.and_then(|bytes| bytes.parse::<u64>().ok()) {
+            Some(bytes) => Ok(bytes + unflushed.unwrap_or(0)),
+            None => Err(EngineError::Io("can't read the properties of the tables".to_owned())),
+        }
     }
 }
 

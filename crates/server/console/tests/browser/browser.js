@@ -1,11 +1,11 @@
-// Opens the page in Chromium.
+// Opens the page in Chromium or Firefox.
 
 import assert from "node:assert/strict";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
 
 import axe from "axe-core";
-import { chromium } from "playwright-core";
+import { chromium, firefox } from "playwright-core";
 
 import { DEADLINE_MS } from "./cluster.js";
 
@@ -13,6 +13,8 @@ import { DEADLINE_MS } from "./cluster.js";
 export const SCREENSHOTS = process.env.STENTOR_SCREENSHOTS;
 /** Directory for pictures of all views, if they are wanted. */
 const GALLERY = process.env.STENTOR_GALLERY;
+/** Path of Firefox, if it takes the place of Chromium. */
+export const FIREFOX = process.env.STENTOR_TEST_FIREFOX;
 
 /** Serves the scripts and styles from ui/ instead of the server's copies. */
 function serveSources(context) {
@@ -22,14 +24,35 @@ function serveSources(context) {
   });
 }
 
-/** Starts a browser that can reach only these members, as `http://NAME:2379`. */
-export async function startBrowser(members) {
+function startChromium(members) {
   const hosts = [...members.map(({ name, address }) => `MAP ${name} ${address}`), "MAP * ~NOTFOUND"];
-  const browser = await chromium.launch({
+  return chromium.launch({
     executablePath: process.env.STENTOR_TEST_CHROMIUM,
     args: ["--disable-gpu", "--no-proxy-server", "--disable-lcd-text", `--host-resolver-rules=${hosts.join(",")}`],
     timeout: DEADLINE_MS,
   });
+}
+
+/** Firefox can't map names to ports, so each member is the proxy for its own name. Other names get a closed port. */
+function startFirefox(members) {
+  const addresses = JSON.stringify(Object.fromEntries(members.map(({ name, address }) => [name, address])));
+  const script = `function FindProxyForURL(url, host) { return "PROXY " + (${addresses}[host] ?? "127.0.0.1:1"); }`;
+  return firefox.launch({
+    channel: "moz-firefox",
+    executablePath: FIREFOX,
+    firefoxUserPrefs: {
+      "network.proxy.type": 2,
+      "network.proxy.autoconfig_url": `data:text/javascript,${encodeURIComponent(script)}`,
+      "network.proxy.allow_hijacking_localhost": true,
+      "network.proxy.failover_direct": false,
+    },
+    timeout: DEADLINE_MS,
+  });
+}
+
+/** Starts a browser that can reach only these members, as `http://NAME:2379`. */
+export async function startBrowser(members) {
+  const browser = await (FIREFOX ? startFirefox(members) : startChromium(members));
 
   /**
    * Opens a page until the test `t` ends. The test fails if the page throws, violates its Content-Security-Policy,

@@ -96,7 +96,7 @@ async fn reports_a_healthy_server() {
     let (status, body) = ask(&fake, "GET", "/version").await;
     let version: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(status, 200);
-    assert_eq!((&version["etcdserver"], &version["etcdcluster"]), (&"3.7.3".into(), &"3.7.0".into()));
+    assert_eq!((&version["etcdserver"], &version["etcdcluster"]), (&"3.7.5".into(), &"3.7.0".into()));
     let (status, body) = ask(&fake, "GET", "/metrics").await;
     assert!(status == 200 && body.contains("\netcd_mvcc_put_total 0\n"), "{body}");
 }

@@ -22,7 +22,7 @@ use stentor_transport::interrupted;
 use tonic::{Code, Status};
 
 use super::entry::{Entry, Outcome, ResponseStart};
-use super::{Recorder, audited};
+use super::{LineSync, Recorder, audited};
 
 /// Maximum size of a message that is copied. A reference to a small message would keep the buffer in memory in which it
 /// was received, which may be much larger.
@@ -50,7 +50,13 @@ pub(super) async fn record(
         parts.extensions.insert::<Arc<dyn WatchAudit>>(watchers);
         return next.run(Request::from_parts(parts, body)).await;
     }
-    let mut call = Call { entry: Some(Box::new(entry)), response: ResponseStart::default(), renewals: None, recorder };
+    let mut call = Call {
+        entry: Some(Box::new(entry)),
+        response: ResponseStart::default(),
+        renewals: None,
+        sync: LineSync::Skipped,
+        recorder,
+    };
     let response = match call.receive(body).await {
         Ok(body) => next.run(Request::from_parts(parts, body)).await,
         Err(status) => status.into_http(),
@@ -71,6 +77,9 @@ pub(super) async fn record(
     {
         start.push(frame.map(|frame| call.observe(frame)).inspect_err(|_| call.finish(Outcome::Interrupted)));
     }
+    if let Err(status) = call.recorder.sync(call.sync).await {
+        return status.into_http();
+    }
     Response::from_parts(parts, Body::new(StreamBody::new(stream::iter(start).chain(rest))))
 }
 
@@ -82,6 +91,8 @@ struct Call {
     response: ResponseStart,
     /// The newest messages of a stream that renews leases, which can be refused at any time.
     renewals: Option<Arc<Mutex<Bytes>>>,
+    /// Set when the call is recorded.
+    sync: LineSync,
     recorder: Arc<Recorder>,
 }
 
@@ -136,6 +147,7 @@ impl Call {
                 entry.request = newest.lock().clone();
             }
             entry.outcome = outcome;
+            self.sync = self.recorder.sync_for(&entry);
             self.recorder.record(entry);
         }
     }

@@ -7,6 +7,8 @@
 //! 2. `queue.rs` shares this room between the clients, and passes the entries to the thread of the log.
 //! 3. `writer.rs`, on that thread, decodes the requests (`details.rs`), selects what to record, and writes a line of
 //!    JSON for each call (`line.rs`). Floods of calls without effect are only counted (`summary.rs`).
+//!
+//! If the log is required, the thread also syncs the file, and a successful call's response waits for that.
 
 mod details;
 mod entry;
@@ -33,7 +35,7 @@ use crate::config::AuditConfig;
 use crate::ops::logging::LogFile;
 use crate::ops::metrics::AuditMetrics;
 
-use details::Selection;
+use details::{Details, Selection};
 use entry::{Entry, Outcome};
 use queue::Queue;
 use writer::Writer;
@@ -113,6 +115,25 @@ fn audited(path: &str) -> Option<&'static Method> {
     methods::find(path).filter(|method| method.audit != Audit::Never)
 }
 
+/// How a response depends on the sync of its call's line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LineSync {
+    /// It doesn't wait.
+    Skipped,
+    /// It waits, but is sent even if the disk fails.
+    Awaited,
+    /// The call succeeds only if its line is on disk.
+    Required,
+}
+
+impl LineSync {
+    /// Decides for a call that has a line in a required log.
+    fn of(method: &Method, details: &Details) -> LineSync {
+        let is_write = method.audit == Audit::Always && !details.only_reads;
+        if is_write && !FOR_REPAIRS.contains(&method.name) { LineSync::Required } else { LineSync::Awaited }
+    }
+}
+
 /// Adds entries to the audit log.
 #[derive(Debug)]
 struct Recorder {
@@ -130,13 +151,37 @@ impl Recorder {
         if self.queue.is_required
             && (!has_room || self.queue.is_failing())
             && let Some(details) = self.selection.details(entry)
+            && (!has_room || LineSync::of(entry.method, &details) == LineSync::Required)
         {
-            let Method { audit, name, .. } = entry.method;
-            if !has_room || (*audit == Audit::Always && !details.only_reads && !FOR_REPAIRS.contains(name)) {
-                return Err(Status::unavailable(
-                    "stentor: the call was refused, because this member can't write its audit log: try another member",
-                ));
-            }
+            return Err(Status::unavailable(
+                "stentor: the call was refused, because this member can't write its audit log: try another member",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns how the response to a finished call depends on its line.
+    fn sync_for(&self, entry: &Entry) -> LineSync {
+        let has_succeeded = matches!(entry.outcome, Outcome::Succeeded(_));
+        if !self.queue.is_required || !has_succeeded || !self.selection.has_method(entry.method) {
+            return LineSync::Skipped;
+        }
+        self.selection.details(entry).map_or(LineSync::Skipped, |details| LineSync::of(entry.method, &details))
+    }
+
+    /// Waits until the response to a recorded call may be sent. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the status that replaces the response to a write whose line isn't on disk.
+    async fn sync(&self, sync: LineSync) -> Result<(), Status> {
+        if sync == LineSync::Skipped {
+            return Ok(());
+        }
+        let is_synced = self.queue.flush().await;
+        if !is_synced && sync == LineSync::Required {
+            return Err(Status::unavailable(
+                "stentor: the call was applied, but this member can't write its audit log",
+            ));
         }
         Ok(())
     }

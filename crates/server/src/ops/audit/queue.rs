@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
 use stentor_transport::Ledger;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use super::entry::Entry;
 use super::summary::{Count, Summary};
@@ -23,7 +23,7 @@ const SPARE_BYTES: usize = 16 << 20;
 const LIGHT_BYTES: usize = 64 << 10;
 
 /// Time to collect further entries after the first one. The thread is then woken at most a hundred times per second,
-/// and writes many lines at once.
+/// and writes many lines at once. It doesn't apply while a call waits for its line.
 const COLLECT_TIME: Duration = Duration::from_millis(10);
 
 /// Interval at which the file is tried again after an error, and at which waiting calls check the disk.
@@ -66,6 +66,8 @@ pub(super) struct Batch {
     pub(super) dropped: Option<Count>,
     /// True if the file should be opened again.
     pub(super) reopen: bool,
+    /// Calls that wait until these entries and all earlier ones are on disk. They are dropped if that fails.
+    pub(super) waiters: Vec<oneshot::Sender<()>>,
 }
 
 /// The state of the disk, as seen by the writing thread.
@@ -99,7 +101,12 @@ impl Backlog {
         self.held.update(entry.client, |held, ()| held + entry.room);
     }
 
-    /// Returns whether it is useless to wait for room.
+    /// Returns whether somebody waits for the thread.
+    fn is_urgent(&self) -> bool {
+        self.is_closed || !self.waiting.waiters.is_empty()
+    }
+
+    /// Returns whether it is useless to wait for the thread.
     fn is_stuck(&self, time: Duration) -> bool {
         self.is_closed || self.disk.is_busy_for(time)
     }
@@ -158,6 +165,23 @@ impl Queue {
         }
     }
 
+    /// Waits until all entries so far are written. Returns false if the disk fails or is stuck. Cancel safe.
+    pub(super) async fn flush(&self) -> bool {
+        if self.is_failing() {
+            return false;
+        }
+        let (waiter, mut written) = oneshot::channel();
+        self.state.lock().waiting.waiters.push(waiter);
+        self.changed.notify_all();
+        loop {
+            match tokio::time::timeout(RETRY_TIME, &mut written).await {
+                Ok(written) => return written.is_ok(),
+                Err(_) if self.state.lock().is_stuck(self.stuck_time) => return false,
+                Err(_) => {}
+            }
+        }
+    }
+
     /// Releases the room of entries that were taken.
     pub(super) fn release(&self, batch: Batch) {
         for entry in batch.entries {
@@ -194,11 +218,11 @@ impl Queue {
     /// Waits up to [`RETRY_TIME`] for entries, and takes all of them. Also returns whether they are the last ones.
     pub(super) fn take(&self) -> (Batch, bool) {
         let mut state = self.state.lock();
-        if state.waiting.entries.is_empty() && !state.waiting.reopen && !state.is_closed {
+        if state.waiting.entries.is_empty() && !state.waiting.reopen && !state.is_urgent() {
             state.is_idle = true;
             self.changed.wait_for(&mut state, RETRY_TIME);
         }
-        if !state.is_closed {
+        if !state.is_urgent() {
             self.changed.wait_for(&mut state, COLLECT_TIME);
         }
         (std::mem::take(&mut state.waiting), state.is_closed)

@@ -53,7 +53,8 @@ impl Writer {
         let mut minute = Instant::now();
         let mut hour = Instant::now();
         loop {
-            let (batch, is_last) = queue.take();
+            let (mut batch, is_last) = queue.take();
+            let waiters = std::mem::take(&mut batch.waiters);
             if batch.reopen {
                 self.reopen();
             }
@@ -79,6 +80,12 @@ impl Writer {
                 break;
             }
             self.write();
+            if self.chunks.is_empty() {
+                for waiter in waiters {
+                    // The call may have ended.
+                    let _ = waiter.send(());
+                }
+            }
         }
         self.add(&Line::event("closed").encode(), 0);
         self.retry_at = self.retry_at.map(|_| Instant::now());
@@ -133,7 +140,12 @@ impl Writer {
         if let Err(error) = self.file.make_room(lines.len()) {
             tracing::warn!(%error, "can't rotate the audit log");
         }
-        if let Err(error) = self.file.append(lines) {
+        let mut written = self.file.append(lines);
+        if self.recorder.queue.is_required {
+            // After a failed sync the lines are appended again, since the kernel may have discarded them.
+            written = written.and_then(|()| self.file.sync());
+        }
+        if let Err(error) = written {
             self.metrics.write_errors.inc();
             if self.retry_at.replace(Instant::now() + RETRY_TIME).is_none() {
                 let refuses_writes = self.recorder.queue.is_required;

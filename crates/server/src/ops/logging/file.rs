@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
 use jiff::Timestamp;
+use stentor_proto::durable;
 
 use super::rotated::RotatedFiles;
 use crate::config::LogRotation;
@@ -22,6 +23,8 @@ pub(crate) struct LogFile {
     rotated: Option<RotatedFiles>,
     file: File,
     size: u64,
+    /// True if the directory was synced since the file was opened.
+    is_name_synced: bool,
     /// Thread that removes and compresses old files.
     cleaning: Option<JoinHandle<()>>,
 }
@@ -32,7 +35,7 @@ impl LogFile {
     pub(crate) fn open(path: &Path, rotation: Option<LogRotation>, mode: u32) -> io::Result<LogFile> {
         let (file, size) = open(path, mode)?;
         let rotated = rotation.map(|rotation| RotatedFiles::new(path, rotation));
-        Ok(LogFile { path: path.to_owned(), mode, rotated, file, size, cleaning: None })
+        Ok(LogFile { path: path.to_owned(), mode, rotated, file, size, is_name_synced: false, cleaning: None })
     }
 
     /// Appends a line. Starts a new file first if the line would exceed the maximum size.
@@ -85,6 +88,20 @@ impl LogFile {
         Ok(())
     }
 
+    /// Makes the appended lines survive a power failure. Does nothing for pipes and devices.
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
+        if !self.file.metadata()?.is_file() {
+            return Ok(());
+        }
+        if !std::mem::replace(&mut self.is_name_synced, true)
+            && let Err(error) = durable::sync(durable::parent(&self.path))
+        {
+            // The server may have access to the file alone.
+            tracing::warn!(path = %self.path.display(), %error, "can't sync the directory of a log file");
+        }
+        self.file.sync_data()
+    }
+
     /// Opens the path again, because the file may have been moved by another program.
     ///
     /// # Errors
@@ -93,6 +110,7 @@ impl LogFile {
         let permissions = self.file.metadata()?.permissions();
         let is_new = !self.path.exists();
         (self.file, self.size) = open(&self.path, self.mode)?;
+        self.is_name_synced = false;
         if is_new { self.file.set_permissions(permissions) } else { Ok(()) }
     }
 
@@ -109,6 +127,7 @@ impl LogFile {
                 return Err(error);
             }
         };
+        self.is_name_synced = false;
         self.file.set_permissions(permissions)?;
         // Only one cleanup runs at a time. The next one handles files that it misses.
         if self.cleaning.as_ref().is_none_or(JoinHandle::is_finished) {

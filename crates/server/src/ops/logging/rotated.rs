@@ -107,8 +107,9 @@ fn compress(path: &Path) -> io::Result<()> {
     to.set_permissions(from.metadata()?.permissions())?;
     let mut encoder = GzEncoder::new(to, Compression::default());
     io::copy(&mut from, &mut encoder)?;
-    encoder.finish()?;
-    fs::rename(&unfinished, &done)?;
+    // Otherwise a power failure could leave neither file.
+    encoder.finish()?.sync_all()?;
+    stentor_proto::durable::rename(&unfinished, &done)?;
     fs::remove_file(path)
 }
 

@@ -191,7 +191,7 @@ mod tests {
         ] {
             assert!(!lines(&text, name).is_empty(), "{name} is missing in\n{text}");
         }
-        assert_eq!(lines(&text, "etcd_server_version"), ["etcd_server_version{server_version=\"3.7.3\"} 1"]);
+        assert_eq!(lines(&text, "etcd_server_version"), ["etcd_server_version{server_version=\"3.7.5\"} 1"]);
         assert_eq!(lines(&text, "etcd_cluster_version"), ["etcd_cluster_version{cluster_version=\"3.7\"} 1"]);
         let measured = |text| {
             let of_watch = |line: &&str| line.contains("grpc_service=\"etcdserverpb.Watch\"");

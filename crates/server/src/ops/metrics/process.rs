@@ -8,6 +8,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
+use tokio::runtime::Handle;
 
 /// Clock ticks per second in /proc, which is the same on all current Linux platforms.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -32,6 +33,9 @@ impl Collector for ProcessCollector {
             help,
             ConstCounter::new(stentor_proto::invariants::violations()),
         )?;
+        // Metrics are served on the runtime of their member.
+        let tasks = Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
+        encode(&mut encoder, "stentor_tasks", "Number of asynchronous tasks", ConstGauge::new(tasks as i64))?;
         let open = open_files();
         let most = number("/proc/self/limits", "Max open files");
         for (name, help, value) in [

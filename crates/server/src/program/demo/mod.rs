@@ -52,7 +52,11 @@ fn config(address: SocketAddr) -> Result<Config, BoxError> {
         "--name=demo --listen-client-urls=http://{address} --ui-write --quota-backend-bytes={QUOTA_MIB}MiB \
          --auto-compaction-retention={KEPT_HOURS}h --memory-bytes=256MiB --bcrypt-cost=4"
     );
-    let embedding = Embedding { flags: vec![flags.split(' ').map(str::to_owned).collect()], is_in_memory: true };
+    let embedding = Embedding {
+        flags: vec![flags.split(' ').map(str::to_owned).collect()],
+        is_in_memory: true,
+        ..Embedding::default()
+    };
     let (mut config, _) = embedding.load(None, |_, _| false)?;
     config.node.records_users = true;
     Ok(config)

@@ -15,6 +15,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, DuplexStream, copy_bidirectional_with_sizes, duplex};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -177,14 +178,29 @@ impl Call {
 
     /// Sends an encoded request and scans the response.
     pub(crate) async fn scan(&self, request: Bytes) -> Result<UnaryResponse> {
-        let Requests::Json(requests) = &self.requests else { return self.unary(request, UnaryResponse::read).await };
+        if let Requests::Grpc(_) = self.requests {
+            return self.unary(request, UnaryResponse::read).await;
+        }
+        let response: JsonResponse = serde_json::from_slice(&self.http1(self.request(Full::new(request))).await?)?;
+        Ok(UnaryResponse { revision: response.header.revision.parse()?, ..UnaryResponse::default() })
+    }
+
+    /// Sends a JSON document, and returns that of the response.
+    pub(crate) async fn json(&self, method: Method, document: &Value) -> Result<Value> {
+        let mut request = self.request(Full::from(document.to_string()));
+        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        *request.method_mut() = method;
+        Ok(serde_json::from_slice(&self.http1(request).await?)?)
+    }
+
+    async fn http1(&self, request: Request<Full<Bytes>>) -> Result<Bytes> {
+        let Requests::Json(requests) = &self.requests else { bail!("JSON needs a connection with HTTP/1.1") };
         let mut requests = requests.lock().await;
         requests.ready().await?;
-        let (head, body) = requests.send_request(self.request(Full::new(request))).await?.into_parts();
+        let (head, body) = requests.send_request(request).await?.into_parts();
         let body = body.collect().await?.to_bytes();
-        ensure!(head.status == StatusCode::OK, "HTTP status {}: {}", head.status, String::from_utf8_lossy(&body));
-        let response: JsonResponse = serde_json::from_slice(&body)?;
-        Ok(UnaryResponse { revision: response.header.revision.parse()?, ..UnaryResponse::default() })
+        ensure!(head.status.is_success(), "HTTP status {}: {}", head.status, String::from_utf8_lossy(&body));
+        Ok(body)
     }
 
     /// Sends a request and decodes the response. The response `()` ignores all fields.

@@ -9,6 +9,7 @@ mod compacted;
 mod disturbance;
 mod events;
 mod kubernetes;
+mod kwok;
 pub(crate) mod large;
 mod memory;
 mod postgres;
@@ -58,6 +59,11 @@ pub(crate) struct Row {
 impl Row {
     pub(crate) fn named(name: &str) -> Result<&'static Row> {
         ROWS.iter().find(|row| row.name == name).with_context(|| format!("there is no row {name}"))
+    }
+
+    /// Returns whether it needs programs other than the servers, and therefore has a suite of its own.
+    pub(crate) fn needs_programs(&self) -> bool {
+        matches!(self.setup, Setup::Postgres | Setup::Kwok)
     }
 
     /// Returns the name of the program that the goals refer to.

@@ -1,8 +1,8 @@
 //! All rows with their loads and goals.
 
 use super::{
-    Measure, Row, auth, calls, capacity, cluster, compacted, disturbance, events, kubernetes, memory, postgres, relay,
-    replay, resume, sweep,
+    Measure, Row, auth, calls, capacity, cluster, compacted, disturbance, events, kubernetes, kwok, memory, postgres,
+    relay, replay, resume, sweep,
 };
 use crate::goals::Goal;
 use crate::goals::Limit::{AtLeast, AtMost, AtMostOr, TimesAtLeast, TimesAtMost};
@@ -46,6 +46,8 @@ impl Row {
 
 #[rustfmt::skip]
 pub(crate) static ROWS: &[Row] = &[
+    row("kwok", "Kubernetes 1.34 starts 5,000 pods on 1,000 nodes of KWOK, and then replaces 5 pods a second",
+        |t, s| Box::pin(kwok::run(t, s)), &[Goal("server CPUs", TimesAtMost(0.5))]).on(Setup::Kwok),
     quick("kubernetes", "A minute of a simulated API server with 5,000 nodes and 150,000 pods",
         |t, s| Box::pin(kubernetes::run(t, s)), &[Goal("server CPUs", TimesAtMost(0.35))]),
     quick("put-1", "One client puts values of 256 B to random keys",

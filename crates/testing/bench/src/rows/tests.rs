@@ -39,7 +39,7 @@ fn faults(row: &Row, binary: &Path) -> Vec<String> {
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn every_row_runs() {
     // Rows mostly wait, and the last ones longest.
-    let rows = Mutex::new(ROWS.iter().rev().filter(|row| row.setup != Setup::Postgres));
+    let rows = Mutex::new(ROWS.iter().rev().filter(|row| !row.needs_programs()));
     let next = || rows.lock().unwrap().next();
     let run = || std::iter::from_fn(next).for_each(|row| assert_eq!(faults(row, &stentor()), [""; 0], "{}", row.name));
     std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(run))));
@@ -59,6 +59,14 @@ fn rows_run_on_kine() {
         for row in on_postgresql() {
             block_on(async { row.run(&mut Target::on_database(&kine, true)?, Size::Tiny).await }).expect(row.name);
         }
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+fn kubernetes_runs_with_kwok() {
+    if programs::third_party_or_skip(kwok::PROGRAMS).is_some() {
+        assert_eq!(faults(Row::named("kwok").unwrap(), &stentor()), [""; 0]);
     }
 }
 

@@ -89,7 +89,7 @@ pub(super) fn check_observations(shared: &Shared, report: &mut Report) -> Result
     ensure!(expiries > 0, "no lease has expired");
     report.add("expired leases", expiries as usize);
     report.add("operations", state.history.operations.len());
-    report.add("revisions", usize::try_from(state.log.revision)?);
+    report.add("revisions", usize::try_from(state.log.revision - state.log.base)?);
     report.add("watches", state.records.len());
     report.add("events received by watches", state.records.iter().map(|record| record.ledger.events()).sum());
     Ok(())

@@ -15,7 +15,7 @@ use super::load::Load;
 use super::testbed::{MEMBERS, POLL_INTERVAL, TIMEOUT, Testbed, until};
 
 /// Delay of each packet on a slow link.
-const SLOW_LINK: Mode = Mode::Slow(Duration::from_millis(40));
+pub(super) const SLOW_LINK: Mode = Mode::Slow(Duration::from_millis(40));
 /// Number of writes attempted on a member with a full disk.
 const WRITES_TO_FULL_DISK: usize = 3;
 /// Time within which the others must write again after a member on PostgreSQL is lost.
@@ -28,6 +28,13 @@ pub(super) enum FaultTarget {
     Other,
     Two,
     All,
+}
+
+/// The members that [`FaultTarget`] refers to.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Targets {
+    pub(super) leader: usize,
+    pub(super) other: usize,
 }
 
 /// Fault to inject.
@@ -162,6 +169,18 @@ pub(super) async fn inject(
 ) -> Result<()> {
     let leader = testbed.leader().await?;
     let other = (leader + rng.random_range(1..MEMBERS)) % MEMBERS;
+    inject_at(testbed, load, fault, Targets { leader, other }, lasts, rng).await
+}
+
+/// Like [`inject`], for the caller's choice of members.
+pub(super) async fn inject_at(
+    testbed: &mut Testbed,
+    load: &Load,
+    fault: Fault,
+    Targets { leader, other }: Targets,
+    lasts: Duration,
+    rng: &mut StdRng,
+) -> Result<()> {
     let pick = |target| if matches!(target, FaultTarget::Leader) { leader } else { other };
     let pick_all = |target| match target {
         FaultTarget::Leader | FaultTarget::Other => vec![pick(target)],

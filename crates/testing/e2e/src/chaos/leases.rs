@@ -16,8 +16,6 @@ use super::load::{Shared, count, in_time};
 use super::testbed::TIMEOUT;
 use crate::client::Client;
 
-/// TTL in seconds; longer than most faults.
-const RENEWED_TTL: i64 = 20;
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(300);
 /// Key attached to the renewed lease.
 const RENEWED_KEY: &str = "/l/kept";
@@ -58,7 +56,7 @@ async fn hold(shared: &Shared, name: &str, random: &mut Random) -> Result<Option
 
 async fn grant(shared: &Shared, client: Client, ttl: i64) -> Result<(i64, Duration), Status> {
     let renewed_at = shared.now();
-    let granted = in_time(perform::grant(client.channel, ttl)).await?;
+    let granted = in_time(perform::grant(client.calls(), ttl)).await?;
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
     shared.lock().history.leases.insert(granted.id, LeaseLife { ttl, renewed_at, lineage: 0 });
     Ok((granted.id, ttl))
@@ -67,7 +65,7 @@ async fn grant(shared: &Shared, client: Client, ttl: i64) -> Result<(i64, Durati
 /// Renews a lease. If it no longer exists, returns an error, with a violation if it had not expired.
 async fn renew(shared: &Shared, client: Client, id: i64) -> Result<Result<(), Option<String>>, Status> {
     let renewed_at = shared.now();
-    let renewed = in_time(perform::renew(client.channel, id)).await?;
+    let renewed = in_time(perform::renew(client.calls(), id)).await?;
     let now = shared.now();
     let mut state = shared.lock();
     let Some(life) = state.history.leases.get_mut(&id) else { return Ok(Err(None)) };
@@ -92,7 +90,7 @@ pub(super) async fn keep_lease_alive(shared: Arc<Shared>, mut random: Random) ->
     while !shared.is_over() || kept.is_none() {
         let client = shared.client(&mut random);
         kept = match kept {
-            None => match grant(&shared, client.clone(), RENEWED_TTL).await {
+            None => match grant(&shared, client.clone(), shared.settings.renewed_ttl).await {
                 Ok((id, _)) => {
                     let put = |value| ClientRequest::Put { key: RENEWED_KEY.to_owned(), value, lease: id };
                     // Without a response the key may be attached.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use stentor_checks::history::{ClientRequest, ClientResponse, History};
@@ -13,20 +13,20 @@ use stentor_checks::perform::perform;
 use stentor_checks::random::Random;
 use stentor_checks::workload::Workload;
 use stentor_proto::etcdserverpb::CompactionRequest;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::testbed::{POLL_INTERVAL, TIMEOUT};
 use super::watches::{self, Record};
-use super::{leases, members};
+use super::{digest, leases, members};
 use crate::client::Client;
 
 const PROGRAMS: u64 = 6;
 const LEASE_PROGRAMS: u64 = 3;
 const WATCHES: u64 = 6;
 /// Timeout for responses of a member.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum pause between requests of a program in milliseconds. Limits the size of the recorded history by time.
 const MAX_PAUSE_MS: u64 = 25;
 /// Number of recent revisions that are never compacted.
@@ -41,6 +41,7 @@ pub(super) struct Shared {
     pub(super) members: Vec<Client>,
     /// True if the programs call relays, whose source may be etcd.
     has_relays: bool,
+    pub(super) settings: Settings,
     pub(super) state: Mutex<Observations>,
     pub(super) reached: Reached,
     /// The next revision expected by each member's watcher.
@@ -78,98 +79,131 @@ pub(super) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// The running load.
+/// What differs between the tests that use the load.
+#[derive(Clone, Copy)]
+pub(super) struct Settings {
+    pub(super) compaction: Compaction,
+    /// TTL in seconds of the lease that is kept alive. The end of the load waits for it.
+    pub(super) renewed_ttl: i64,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        // The TTL is longer than most faults.
+        Settings { compaction: Compaction::ByLoad, renewed_ttl: 20 }
+    }
+}
+
+/// Who compacts history.
+#[derive(Clone, Copy)]
+pub(super) enum Compaction {
+    ByLoad,
+    /// The members, with this retention.
+    ByClock(Duration),
+}
+
+/// The running load. Dropping it aborts all tasks.
 pub(super) struct Load {
     pub(super) shared: Arc<Shared>,
-    tasks: Vec<JoinHandle<Result<()>>>,
-    /// Tasks that end after receiving all events.
-    watchers: Vec<JoinHandle<Result<()>>>,
-    compacter: JoinHandle<()>,
+    tasks: JoinSet<Result<()>>,
+    /// Tasks that continue until they have received all events.
+    pub(super) watchers: JoinSet<Result<()>>,
+    compacter: JoinSet<()>,
 }
 
 /// Starts the load on a store that `log` describes.
 pub(super) fn start(members: &[Client], log: Log, seed: u64) -> Load {
-    start_through(&[], members, log, seed)
+    start_with(&[], members, log, Settings::default(), seed)
 }
 
 /// Like [`start`], but the programs call relays of the cluster, if there are any.
-pub(super) fn start_through(relays: &[Client], members: &[Client], log: Log, seed: u64) -> Load {
+pub(super) fn start_with(relays: &[Client], members: &[Client], log: Log, settings: Settings, seed: u64) -> Load {
     let has_relays = !relays.is_empty();
     let mut random = Random::new(seed);
     let shared = Arc::new(Shared {
         clients: if has_relays { relays } else { members }.to_vec(),
         members: members.to_vec(),
         has_relays,
+        settings,
         next: members.iter().map(|_| AtomicI64::new(log.revision + 1)).collect(),
         state: Mutex::new(Observations { log, ..Observations::default() }),
         reached: Reached::default(),
         over: AtomicBool::new(false),
         begun: Instant::now(),
     });
-    let mut tasks = Vec::new();
+    let mut tasks = JoinSet::new();
     for n in 0..PROGRAMS {
-        tasks.push(tokio::spawn(program(shared.clone(), n, random.fork())));
+        tasks.spawn(program(shared.clone(), n, random.fork()));
     }
     for n in 0..LEASE_PROGRAMS {
-        tasks.push(tokio::spawn(leases::use_leases(shared.clone(), n, random.fork())));
+        tasks.spawn(leases::use_leases(shared.clone(), n, random.fork()));
     }
-    tasks.push(tokio::spawn(leases::keep_lease_alive(shared.clone(), random.fork())));
-    let mut watchers = Vec::new();
+    tasks.spawn(leases::keep_lease_alive(shared.clone(), random.fork()));
+    let mut watchers = JoinSet::new();
     for member in 0..members.len() {
-        watchers.push(tokio::spawn(members::watch(shared.clone(), member)));
+        watchers.spawn(members::watch(shared.clone(), member));
     }
     for n in 0..WATCHES {
-        watchers.push(tokio::spawn(watches::run(shared.clone(), n, random.fork())));
+        watchers.spawn(watches::run(shared.clone(), n, random.fork()));
     }
-    let compacter = tokio::spawn(compact(shared.clone(), random.fork()));
+    let mut compacter = JoinSet::new();
+    if let Compaction::ByLoad = settings.compaction {
+        compacter.spawn(compact(shared.clone(), random.fork()));
+    }
     Load { shared, tasks, watchers, compacter }
 }
 
 impl Load {
     /// Returns an error if a task has found a violation.
     pub(super) async fn check(&mut self) -> Result<()> {
-        for task in self.tasks.iter_mut().chain(&mut self.watchers).filter(|task| task.is_finished()) {
-            task.await??;
+        while let Some(ended) = self.watchers.try_join_next() {
+            ended??;
         }
-        ensure!(!self.tasks.iter().any(JoinHandle::is_finished), "a program of the load has ended");
+        if let Some(ended) = self.tasks.try_join_next() {
+            ended??;
+            bail!("a program of the load has ended");
+        }
         Ok(())
     }
 
     /// Aborts all tasks, without checking their observations.
     pub(super) fn abandon(self) {
-        self.tasks.into_iter().chain(self.watchers).for_each(|task| task.abort());
-        self.compacter.abort();
+        drop(self);
     }
 
     /// Stops the writers, then the watchers once they have received everything.
-    pub(super) async fn finish(self) -> Result<Arc<Shared>> {
+    pub(super) async fn finish(mut self) -> Result<Arc<Shared>> {
+        self.stop_programs().await?;
+        self.stop_watchers().await
+    }
+
+    /// Stops the writers, and waits until their leases have expired.
+    pub(super) async fn stop_programs(&mut self) -> Result<()> {
         self.shared.over.store(true, Ordering::SeqCst);
-        self.compacter.abort();
-        for task in self.tasks {
-            task.await??;
+        self.compacter.abort_all();
+        while let Some(ended) = self.tasks.join_next().await {
+            ended??;
         }
-        leases::check_other_leases_expire(&self.shared).await?;
+        leases::check_other_leases_expire(&self.shared).await
+    }
+
+    /// Stops the watchers once they have received everything. All writers must have stopped.
+    pub(super) async fn stop_watchers(mut self) -> Result<Arc<Shared>> {
         let mut newest = 0;
         for client in &self.shared.clients {
             newest = newest.max(client.revision().await?);
         }
         let deadline = Instant::now() + TIMEOUT;
-        for watcher in self.watchers {
-            while !watcher.is_finished() {
-                let missing = self.shared.missing(newest);
-                if missing.is_empty() {
-                    watcher.abort();
-                    break;
-                }
-                ensure!(Instant::now() < deadline, "the newest revision is {newest}, but {}", missing.join(", "));
-                sleep(Duration::from_millis(20)).await;
+        loop {
+            self.check().await?;
+            let missing = self.shared.missing(newest);
+            if missing.is_empty() {
+                self.watchers.shutdown().await;
+                return Ok(self.shared);
             }
-            match watcher.await {
-                Err(error) if error.is_cancelled() => {}
-                ended => ended??,
-            }
+            ensure!(Instant::now() < deadline, "the newest revision is {newest}, but {}", missing.join(", "));
+            sleep(POLL_INTERVAL).await;
         }
-        Ok(self.shared)
     }
 }
 
@@ -204,7 +238,7 @@ impl Shared {
         let (at, request) = {
             let mut state = self.lock();
             let request = build(format!("{}.", state.history.operations.len()).into());
-            (state.history.record_request(name.to_owned(), request.clone()), request)
+            (state.history.record_request(name.to_owned(), digest::request(&request)), request)
         };
         self.perform(client, at, &request).await
     }
@@ -225,8 +259,8 @@ impl Shared {
     }
 
     async fn perform(&self, client: &Client, at: usize, request: &ClientRequest) -> Result<(), Status> {
-        let result = in_time(perform(client.channel.clone(), request)).await;
-        let (revision, response) = result.inspect_err(|_| count(&self.reached.failed_calls))?;
+        let result = in_time(perform(client.calls(), request)).await;
+        let (revision, mut response) = result.inspect_err(|_| count(&self.reached.failed_calls))?;
         count(match (request, &response) {
             (ClientRequest::Read { serializable: true, .. }, _) => &self.reached.serializable_reads,
             (ClientRequest::Read { .. }, _) => &self.reached.reads,
@@ -234,7 +268,19 @@ impl Shared {
             (_, ClientResponse::Txn(Err(_))) => &self.reached.refused_txns,
             _ => &self.reached.writes,
         });
+        digest::response(&mut response);
         self.lock().history.record_response(at, revision, response);
+        Ok(())
+    }
+
+    /// Records the compaction that has cancelled a watcher, if the members compact by the clock. It must not be recent.
+    pub(super) fn record_compaction(&self, revision: i64) -> Result<()> {
+        let Compaction::ByClock(retention) = self.settings.compaction else { return Ok(()) };
+        let log = &mut self.lock().log;
+        let age = log.first_seen(revision).map_or(Duration::ZERO, |seen| self.now().saturating_sub(seen));
+        // The other half allows for the time that the event took to get here.
+        ensure!(age >= retention / 2, "revision {revision} was compacted after {age:?} instead of {retention:?}");
+        log.compactions.insert(revision);
         Ok(())
     }
 

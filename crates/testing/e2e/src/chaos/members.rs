@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, ensure};
 use tokio::time::sleep;
 
-use super::load::{Shared, count};
+use super::digest;
+use super::load::{Compaction, Shared, count};
 use crate::watch;
 
 /// Watches everything on a member, starting with the first revision.
@@ -24,11 +25,18 @@ async fn watch_once(shared: &Shared, member: usize) -> Result<()> {
     let next = &shared.next[member];
     let create = watch::all_keys(next.load(Ordering::SeqCst));
     let Ok(mut stream) = watch::open(&shared.members[member], create, false).await else { return Ok(()) };
-    while let Ok(Some(response)) = stream.message().await {
+    while let Ok(Some(mut response)) = stream.message().await {
+        if response.compact_revision != 0 && matches!(shared.settings.compaction, Compaction::ByClock(_)) {
+            // The member was away for longer than the retention. The others have published what it skips.
+            shared.record_compaction(response.compact_revision)?;
+            next.store(response.compact_revision, Ordering::SeqCst);
+            return Ok(());
+        }
         if response.canceled {
             ensure!(response.compact_revision == 0, "a revision that the watcher needs was compacted: {response:?}");
             return Ok(());
         }
+        digest::events(&mut response.events);
         let now = shared.now();
         let mut state = shared.lock();
         let after = state.log.publish_from(next.load(Ordering::SeqCst), &response.events, now).map_err(Error::msg)?;

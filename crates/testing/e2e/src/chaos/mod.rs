@@ -5,8 +5,10 @@
 //! A cluster on PostgreSQL also loses its disks, and its database fails.
 
 mod database;
+mod digest;
 mod disk;
 mod ending;
+pub mod endurance;
 mod faults;
 mod leases;
 mod load;

@@ -12,11 +12,9 @@ use stentor_harness::network::{Mode, Proxy};
 use stentor_harness::process::Server;
 use stentor_harness::programs::Version;
 use stentor_proto::etcdserverpb::CompactionRequest;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
-use super::load::{self, Load, Shared, in_time};
-use super::testbed::{MEMBERS, TIMEOUT, is_serving, until};
+use super::load::{self, Load, Settings, Shared, in_time};
+use super::testbed::{MEMBERS, Metrics, is_serving, until};
 use super::{MAX_ROUNDS, ending};
 use crate::client::Client;
 use crate::report::Report;
@@ -97,7 +95,7 @@ impl Run {
         let client = |server: &Server| Client::lazy(&server.endpoint());
         let members = self.members.iter().map(client).collect::<Result<Vec<_>>>()?;
         let clients = self.relays.iter().map(|relay| client(&relay.server)).collect::<Result<Vec<_>>>()?;
-        let mut load = load::start_through(&clients, &members, Log::new(), self.random.next());
+        let mut load = load::start_with(&clients, &members, Log::new(), Settings::default(), self.random.next());
         self.inject_all(&mut load, rounds).await?;
         let shared = load.finish().await?;
         self.recover(&shared).await?;
@@ -222,12 +220,8 @@ impl Relay {
     }
 
     async fn metric(&self, name: &str) -> Result<i64> {
-        let mut socket = TcpStream::connect(self.server.address()).await?;
-        socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
-        let mut text = String::new();
-        tokio::time::timeout(TIMEOUT, socket.read_to_string(&mut text)).await??;
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        Ok(value.with_context(|| format!("no metric {name}"))?.parse()?)
+        let value = Metrics::fetch(&self.server.address()).await?.get(name);
+        Ok(value.with_context(|| format!("no metric {name}"))? as i64)
     }
 }
 

@@ -8,6 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use stentor_harness::cluster::Cluster as _;
 use stentor_harness::process::{ENDS_WITH_PARENT, Processes, Server, free_port};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Options;
@@ -106,6 +108,7 @@ impl Testbed {
                 disk,
             });
         }
+        processes.tokens = members.iter().map(|member| member.client.token.clone()).collect();
         Ok(Testbed { processes, members, database, leaders: BTreeMap::new() })
     }
 
@@ -192,10 +195,34 @@ impl Member {
 
 /// Returns the physical memory used by a server, in bytes.
 pub(super) fn memory(server: &Server) -> Result<u64> {
-    let process = server.pid().context("the process is not running")?;
+    Ok(process_status(server.pid().context("the process is not running")?, "VmRSS:")? << 10)
+}
+
+/// Returns a number from the status of a process in /proc.
+pub(super) fn process_status(process: u32, field: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-    Ok(kib.context("the memory usage of the process is unavailable")?.parse::<u64>()? << 10)
+    let number = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());
+    Ok(number.with_context(|| format!("process {process} has no {field}"))?.parse()?)
+}
+
+/// A response of /metrics.
+#[derive(Default)]
+pub(super) struct Metrics(String);
+
+impl Metrics {
+    /// Asks the server at `HOST:PORT`, for at most [`TIMEOUT`].
+    pub(super) async fn fetch(address: &str) -> Result<Metrics> {
+        let mut socket = TcpStream::connect(address).await?;
+        socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n").await?;
+        let mut text = String::new();
+        timeout(TIMEOUT, socket.read_to_string(&mut text)).await??;
+        Ok(Metrics(text))
+    }
+
+    /// Returns the value of a metric, whose name includes any labels.
+    pub(super) fn get(&self, name: &str) -> Option<f64> {
+        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?.parse().ok()
+    }
 }
 
 /// Returns whether a server serves a linearizable read.

@@ -6,9 +6,12 @@ use anyhow::{Context, Error, Result};
 use stentor_checks::ledger::{Ledger, revision_of};
 use stentor_checks::random::Random;
 use stentor_checks::workload::WatchOptions;
+use stentor_proto::etcdserverpb::WatchCreateRequest;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::load::{Shared, count};
+use super::digest;
+use super::load::{Observations, Shared, count};
+use crate::client::Client;
 use crate::watch;
 
 /// A watch starts at most this many revisions before the current one.
@@ -33,13 +36,11 @@ pub(super) async fn run(shared: Arc<Shared>, number: u64, mut random: Random) ->
                 // The log has no events up to its base, and etcd's events of the compacted revision are incomplete.
                 create.start_revision = create.start_revision.max(state.log.compacted()).max(state.log.base + 1);
             }
-            let mut record = Record::default();
-            record.ledger.requested(create);
-            state.records.push(record);
-            state.records.len() - 1
+            add(&mut state, create)
         };
         let needs_leader = random.one_in(3);
-        while follow(&shared, at, until, needs_leader, &mut random).await.with_context(|| format!("watch {number}"))? {
+        let context = || format!("watch {number}");
+        while follow(&shared, &shared.client(&mut random), at, until, needs_leader).await.with_context(context)? {
             count(&shared.reached.resumed);
             sleep(random.millis(0, 200)).await;
         }
@@ -47,10 +48,24 @@ pub(super) async fn run(shared: Arc<Shared>, number: u64, mut random: Random) ->
     Ok(())
 }
 
-/// Reads a stream until it ends. Returns whether to resume.
-async fn follow(shared: &Shared, at: usize, until: Instant, needs_leader: bool, random: &mut Random) -> Result<bool> {
+/// Adds the record of a new watch, and returns its index.
+pub(super) fn add(state: &mut Observations, create: WatchCreateRequest) -> usize {
+    let mut record = Record::default();
+    record.ledger.requested(create);
+    state.records.push(record);
+    state.records.len() - 1
+}
+
+/// Opens a stream for the record with this index, and reads it until it ends. Returns whether to resume.
+pub(super) async fn follow(
+    shared: &Shared,
+    client: &Client,
+    at: usize,
+    until: Instant,
+    needs_leader: bool,
+) -> Result<bool> {
     let create = shared.lock().records[at].ledger.resume().pop().context("no watcher to resume")?;
-    let Ok(mut stream) = watch::open(&shared.client(random), create, needs_leader).await else { return Ok(true) };
+    let Ok(mut stream) = watch::open(client, create, needs_leader).await else { return Ok(true) };
     loop {
         let response = match timeout_at(until, stream.message()).await {
             Ok(response) => response,
@@ -61,10 +76,14 @@ async fn follow(shared: &Shared, at: usize, until: Instant, needs_leader: bool, 
                 return Ok(false);
             }
         };
-        let Ok(Some(response)) = response else { return Ok(true) };
+        let Ok(Some(mut response)) = response else { return Ok(true) };
         if response.canceled && response.compact_revision == 0 {
             return Ok(true);
         }
+        if response.canceled {
+            shared.record_compaction(response.compact_revision)?;
+        }
+        digest::events(&mut response.events);
         let mut state = shared.lock();
         state.records[at].ledger.took(&response).map_err(Error::msg)?;
         if response.canceled {

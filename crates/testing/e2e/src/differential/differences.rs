@@ -1,5 +1,6 @@
 //! Known, intentional differences with their reasons. A part of docs/reference/differences.md is generated from this table.
 
+use prost::Message as _;
 use stentor_harness::programs::Version;
 use stentor_proto::EtcdError;
 use stentor_proto::etcdserverpb::{HashKvResponse, TxnRequest};
@@ -459,12 +460,21 @@ pub(crate) const KNOWN: &[KnownDifference] = &[
         id: "refused-before-size",
         between: Between::EtcdAndStentor,
         what: "A write that is too large and not permitted fails with `request is too large` in etcd, and with the error \
-               about the permission in Stentor.",
+               about the permission in Stentor. Above 4 KiB, a missing user also comes before any other error.",
         reason: "Stentor checks permissions before it proposes a write.",
-        pattern: Pattern::Response(|_, etcd, stentor| {
-            let refusals = [EtcdError::PermissionDenied, EtcdError::InvalidAuthToken, EtcdError::UserEmpty];
-            if matches!(etcd, Response::Failed { text, .. } if text == EtcdError::RequestTooLarge.text())
-                && matches!(stentor, Response::Failed { text, .. } if refusals.iter().any(|error| text == error.text()))
+        pattern: Pattern::Response(|request, etcd, stentor| {
+            fn is(response: &Response, error: EtcdError) -> bool {
+                matches!(response, Response::Failed { text, .. } if text == error.text())
+            }
+            let has_no_user = is(stentor, EtcdError::InvalidAuthToken) || is(stentor, EtcdError::UserEmpty);
+            let is_refused = has_no_user || is(stentor, EtcdError::PermissionDenied);
+            let bytes = match request {
+                Request::Put(put) => put.encoded_len(),
+                Request::Txn(txn) => txn.encoded_len(),
+                _ => 0,
+            };
+            if is(etcd, EtcdError::RequestTooLarge) && is_refused
+                || matches!(etcd, Response::Failed { .. }) && has_no_user && bytes > 4 << 10
             {
                 etcd.clone_from(stentor);
             }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{READY, Server, Signal};
+use crate::auth::SharedToken;
 use crate::cluster::{BoxFuture, Cluster};
 use crate::network::{Network, Port};
 
@@ -17,6 +18,8 @@ pub struct Processes {
     pub servers: Vec<Server>,
     /// Makes channels to members. Replace it if they need TLS.
     pub connect: Box<dyn Fn(&Server) -> Channel + Send + Sync>,
+    /// The token for each member, if they need one.
+    pub tokens: Vec<SharedToken>,
     /// The links between the members, and their ends.
     network: Option<(Network, Vec<Port>)>,
 }
@@ -28,6 +31,7 @@ impl Processes {
         Ok(Processes {
             servers: Server::new_cluster(binary, members, flags)?,
             connect: Box::new(connect),
+            tokens: Vec::new(),
             network: None,
         })
     }
@@ -72,6 +76,10 @@ impl Cluster for Processes {
 
     fn channel(&self, member: usize) -> Channel {
         (self.connect)(&self[member])
+    }
+
+    fn token(&self, member: usize) -> SharedToken {
+        self.tokens.get(member).cloned().unwrap_or_default()
     }
 
     fn network(&self) -> &Network {

@@ -326,7 +326,8 @@ pub fn restore<'a>(
         }
         let lineage = store.view().lineage();
         let is_unused = lineage.restore_id != 0 && lineage.id == 0;
-        let summary = Summary { index: 0, bytes: 0, needs_bump: lineage.needs_bump || !is_unused };
+        let needs_bump = lineage.needs_bump || !is_unused;
+        let summary = Summary { index: 0, bytes: 0, needs_bump, cluster_version: store.version() };
         let reader = store.snapshot(env!("CARGO_PKG_VERSION"))?;
         let snapshot = snapshots::upload(database, reader, Place::default(), summary, environment).await?;
         snapshots::publish(database, snapshot).await

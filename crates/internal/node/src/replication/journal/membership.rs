@@ -2,11 +2,13 @@
 //! whose heartbeats have stopped.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use stentor_proto::storagepb::member_change::Change;
 use stentor_proto::storagepb::{MemberChange, MemberRecord};
 use stentor_state::Caller;
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::Journal;
@@ -16,11 +18,16 @@ use crate::error::ProposeError;
 use crate::local::LocalState;
 use crate::node::Node;
 
+/// Time after the departure of the last older member until the cluster version rises, unless a member arrives earlier.
+/// It is enough for a reboot, after which that member would otherwise be locked out.
+const RAISE_DELAY: Duration = Duration::from_secs(5 * 60);
+
 /// Updates the list of members whenever the driver has read the heartbeats. Never returns.
 pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
     let mut state = journal.state.subscribe();
+    let mut raise_at = None;
     loop {
-        if let Err(error) = reconcile(&node, &journal).await {
+        if let Err(error) = reconcile(&node, &journal, &mut raise_at).await {
             // The driver logs the cause.
             debug!(%error, "can't update the list of members: retrying");
         }
@@ -29,10 +36,14 @@ pub(super) async fn run(node: Arc<Node>, journal: Arc<Journal>) {
     }
 }
 
-async fn reconcile(node: &Node, journal: &Journal) -> Result<(), ProposeError> {
+/// `raise_at` is the time at which to raise the cluster version, if all members support a higher one.
+async fn reconcile(node: &Node, journal: &Journal, raise_at: &mut Option<Instant>) -> Result<(), ProposeError> {
     let LocalState { store, settings, environment, .. } = &*node.local;
     let own = node.local.id();
-    if store.view().members().get(own).is_none() {
+    let may_raise = store.view().members().common_version() > store.version();
+    *raise_at = may_raise.then_some(raise_at.unwrap_or_else(|| Instant::now() + RAISE_DELAY));
+    // If this member is listed already, its arrival only raises the version.
+    if store.view().members().get(own).is_none() || raise_at.is_some_and(|at| at <= Instant::now()) {
         node.replication.barrier.pass().await?;
         node.membership.begin_awaited_lineage().await?;
         let record = MemberRecord { peer_urls: Vec::new(), ..cluster::own(settings, own) };

@@ -20,7 +20,7 @@ pub(super) async fn with_timeout<T>(limit: Duration, call: Call<'_, T>) -> Resul
         DatabaseError::new(
             ErrorKind::Unreachable,
             format!(
-                "no response with_timeout {limit:?}: it may be down or overloaded, or the call may wait for a synchronous \
+                "no response within {limit:?}: it may be down or overloaded, or the call may wait for a synchronous \
                  standby, or for a member that was cut off"
             ),
         )

@@ -110,11 +110,10 @@ async fn write(journal: &Journal) -> Result<(), JournalError> {
     let opened = local.environment.workers.blocking(move || store.member_snapshot(env!("CARGO_PKG_VERSION")));
     let (view, reader) = opened.await.map_err(stopping)??;
     let Cursor { place, bytes, .. } = cursor_of(view.journal_cursor());
-    let index = view.applied().index;
+    let summary = Summary { index: view.applied().index, bytes, needs_bump: false, cluster_version: view.version() };
     drop(view);
     let size = reader.remaining_bytes();
-    let snapshot =
-        upload(database, reader, place, Summary { index, bytes, needs_bump: false }, &local.environment).await?;
+    let snapshot = upload(database, reader, place, summary, &local.environment).await?;
     // Checked again, since a dispute may have begun during the upload, and reading the store may have found damage.
     if !is_intact(integrity) {
         return Err(JournalError::Snapshot("the data of this member is in doubt"));
@@ -191,6 +190,10 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
     loop {
         let needed = state.wait_for(|state| state.needs_snapshot && state.snapshot.is_some()).await;
         let Some(snapshot) = needed.ok().and_then(|state| state.snapshot.clone()) else { return };
+        // Checked first, since the records of a newer version would make every attempt fail.
+        if let Err(error) = version::check(summary_of(Some(&snapshot)).cluster_version, settings.supported_version) {
+            return journal.local.health.fail(Part::Store, &Halt::Store(error));
+        }
         let Ok(permit) = one_at_a_time.clone().acquire_owned().await else { return };
         let _loading = GaugeGuard::increment(&metrics.server.snapshot_apply_in_progress);
         info!(position = snapshot.place.position, chunks = snapshot.chunks, "loading a snapshot from the database");
@@ -206,11 +209,7 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
                 failures = 0;
                 metrics.journal.loaded_snapshots.inc();
             }
-            Err(LoadError::TooNew(error)) => {
-                received.reject();
-                return journal.local.health.fail(Part::Store, &Halt::Store(error));
-            }
-            Err(LoadError::Failed(error)) => {
+            Err(LoadError(error)) => {
                 received.reject();
                 metrics.journal.failed_snapshots.inc();
                 warn!(error, "can't load the snapshot: retrying");
@@ -221,16 +220,13 @@ pub(super) async fn run_loader(journal: Arc<Journal>, received: Arc<dyn Received
     }
 }
 
-const MISSING_CHUNK: &str = "a chunk is missing, probably because there is a newer snapshot. If this is_ongoing, keep the \
+const MISSING_CHUNK: &str = "a chunk is missing, probably because there is a newer snapshot. If this persists, keep the \
                              other members running, and see `The tables are damaged` in docs/guides/postgresql.md";
 
-enum LoadError {
-    TooNew(stentor_mvcc::Error),
-    Failed(String),
-}
+struct LoadError(String);
 
 fn failed(error: impl ToString) -> LoadError {
-    LoadError::Failed(error.to_string())
+    LoadError(error.to_string())
 }
 
 /// Fills a new engine from a snapshot. Returns it with its cursor, its last entry, and whether it
@@ -256,8 +252,6 @@ async fn load(
         RestoreOptions { drop_alarms: is_backup, applied: is_backup.then_some(BEFORE_FIRST), ..Default::default() };
     let restored = receive(chunks, engine.clone(), local.environment.workers, options).await;
     let applied = restored.map_err(|status| failed(status.message()))?.applied;
-    version::check(version::of(&*engine).map_err(failed)?, local.settings.supported_version)
-        .map_err(LoadError::TooNew)?;
     let cursor = cursor_of(stentor_state::journal_cursor(&*engine).map_err(failed)?);
     if cursor.place != snapshot.place {
         return Err(failed("it has another place in the journal than the database says"));

@@ -1,8 +1,8 @@
 //! The requests of a Kubernetes API server.
 //!
-//! The intervals are those of Kubernetes 1.34. The sizes of objects, the lives of pods and the lists of events are
-//! assumptions. Pods are updated instead of created and deleted, so that their number stays constant. Work that recurs
-//! every five minutes gets its share of the measured time.
+//! The intervals are those of Kubernetes 1.34, and the watches those of its API server in the row [`kwok`](super::kwok).
+//! The sizes of objects, the lives of pods and the lists are assumptions. Pods are updated instead of created and
+//! deleted, so that their number stays constant. Work that recurs every five minutes gets its share of the measured time.
 
 pub(crate) mod objects;
 
@@ -55,9 +55,7 @@ const PROGRESS: Duration = Duration::from_millis(100);
 /// Seconds between two compactions of the history.
 const COMPACTION: f64 = 300.0;
 /// Resource types without writes.
-const IDLE_TYPES: u64 = 61;
-/// Connections for watches.
-const WATCH_CONNECTIONS: usize = 4;
+const IDLE_TYPES: u64 = 53;
 
 /// Indexes of resource types. Leases and nodes come first.
 const PODS: usize = 2;
@@ -259,7 +257,7 @@ fn interleaved(counts: &[u64]) -> Vec<(usize, u64)> {
     order.into_iter().map(|(_, kind, number)| (kind, number)).collect()
 }
 
-/// Runs the requests of an API server at their fixed rates, with a watch of each resource type.
+/// Runs the requests of an API server at their fixed rates, with its watches.
 pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     let seconds = size.pick(0.2, 3.0, COMPACTION / 5.0);
     let cluster = Cluster::new(size.pick(5, 200, 5_000), seconds, size.pick(10, 100, 1_000));
@@ -270,12 +268,14 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     target.idle_for(size.rest()).await?;
     drop(clients);
 
-    let mut streams = Streams::open(target.endpoints(), WATCH_CONNECTIONS, WATCH_CONNECTIONS).await?;
-    let watch = |of: u64| {
-        let watch = watch_all(&cluster.types[of as usize].keys, cluster.newest() + 1);
+    // The API server caches each type except events, and watches it on a connection of its own.
+    let cached: Vec<_> = (0..cluster.types.len()).filter(|of| *of != EVENTS).collect();
+    let mut streams = Streams::open(target.endpoints(), cached.len(), cached.len()).await?;
+    let watch = |number: u64| {
+        let watch = watch_all(&cluster.types[cached[number as usize]].keys, cluster.newest() + 1);
         WatchCreateRequest { prev_kv: true, progress_notify: true, ..watch }
     };
-    streams.create(cluster.types.len(), watch).await?;
+    streams.create(cached.len(), watch).await?;
     streams.time_events();
     let mut loads = Vec::new();
     for (work, count) in [cluster.updates(), cluster.gets(), cluster.lists()] {
@@ -288,7 +288,7 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
         });
         cluster.maintain(&mut streams).await?;
         let done = [writes.await?, gets.await?, lists.await?];
-        streams.expect(done[0].calls + cluster.old_events).await?;
+        streams.expect(done[0].calls.saturating_sub(cluster.new_events)).await?;
         Ok(done)
     };
     let (done, used) = target.measure(requests).await?;
@@ -310,9 +310,8 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     figures.latency("progress", &seen.progress);
     figures.push("sent late p99", Unit::Micros, sum.late.micros(99.0));
     figures.push("nodes", Unit::Count, cluster.nodes);
-    figures.push("events by leases that ended", Unit::Count, cluster.old_events as f64);
     figures.exactly("progress requests lost", lost, 0);
-    figures.exactly("events without previous value", seen.events.received - seen.with_prev, cluster.new_events);
+    figures.exactly("events without previous value", seen.events.received - seen.with_prev, 0);
     figures.responses(&sum);
     figures.delivery(seen.events);
     Ok(figures)
@@ -334,7 +333,7 @@ mod tests {
         // 500 lease renewals, 17 node updates, 146 pod updates and 104 events per second.
         assert_eq!(cluster.updates().1, 30_000 + 1_000 + 8_750 + 6_250);
         assert_eq!((cluster.grants().1, cluster.old_events, cluster.new_events), (14, 7_000, 6_250));
-        // 64 counts, 16 of 78 pages, 60 lists of events, and 600 reads of the revision.
-        assert_eq!(cluster.lists().1, 64 + 16 + 60 + 600);
+        // 56 counts, 14 of 70 pages, 60 lists of events, and 600 reads of the revision.
+        assert_eq!(cluster.lists().1, 56 + 14 + 60 + 600);
     }
 }

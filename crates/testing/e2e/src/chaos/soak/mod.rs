@@ -218,7 +218,10 @@ impl AttackedCluster<'_> {
 
     /// Runs an attack, and checks all guarantees.
     async fn run_attack(&mut self, attack: &'static Attack, max_slowdown: u32) -> Result<Outcome> {
-        let limits = self.current_baseline().await.map(|baseline| baseline * max_slowdown);
+        let mut limits = self.current_baseline().await.map(|baseline| baseline * max_slowdown);
+        if attack.scope == Scope::Disks {
+            limits[1] += full_disk::MAX_RELAY_LATENCY;
+        }
         let targets = self.targets(attack.scope).await?;
         let (lasts, pause, max_recovery) = match attack.scope {
             Scope::Disks => (full_disk::DURATION, full_disk::PAUSE, full_disk::MAX_RECOVERY),

@@ -264,7 +264,7 @@ impl Driver {
             Event::SnapshotSent(id, delivered) => self.replica.snapshot_sent(id, delivered),
             Event::Transfer(to) => self.replica.transfer_leader(to),
             Event::DeclineLeadership => self.declines_leadership = true,
-            Event::Flushed => self.purge_after = 0,
+            Event::Purge => self.purge_after = 0,
             Event::Followers(reply) => {
                 let progress = |Follower { id, matched, recent, .. }| FollowerProgress { id, matched, recent };
                 let followers = self.replica.followers().into_iter().map(progress).collect();

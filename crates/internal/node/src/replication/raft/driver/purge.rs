@@ -1,4 +1,7 @@
 //! Deletes log entries that neither the store nor a follower needs any more.
+//!
+//! The log keeps `--snapshot-catchup-entries` for members that lag, but only while they are smaller than the store, and so
+//! cheaper to send. The exception is what a follower still lacks: a leader keeps that up to `catch_up_bytes`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,9 +40,11 @@ impl Driver {
         // Applied entries aren't enough: a crash sets the store back to `durable`, and the log must continue from
         // there.
         let obsolete = durable.index.min(applied.saturating_sub(settings.snapshot_catchup_entries));
-        let obsolete = self.catching_up.purgeable(obsolete, &self.replica.followers());
-        // Keep the log while it is smaller than the store, since it is then cheaper to send than a snapshot.
-        let excess = excess.min(excess_beyond(store.view().used_bytes()));
+        let followers = self.replica.followers();
+        let obsolete = self.catching_up.purgeable(obsolete, &followers);
+        // A snapshot would lack compacted events that the follower's watchers can still get from the log.
+        let replicated = followers.iter().map(|follower| follower.matched).fold(applied, u64::min);
+        let excess = excess.max(replicated).min(excess_beyond(store.view().used_bytes()));
         if excess > durable.index {
             // Large requests that write little, such as failed transactions, don't make the engine flush by itself.
             progress.request_flush();

@@ -9,12 +9,15 @@ use stentor_proto::peerpb::peer_call::Request;
 use stentor_proto::peerpb::peer_client::PeerClient;
 use stentor_proto::peerpb::peer_reply::Response;
 use stentor_proto::peerpb::{Clocks, MembersRequest, MembersResponse, PeerCall, ProgressResponse};
+use stentor_state::version;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{Event, Link, Peers, lineage};
 use crate::backend::Backend;
+use crate::error::Halt;
+use crate::local::Part;
 
 impl Peers {
     /// Asks another member for the membership.
@@ -22,9 +25,17 @@ impl Peers {
         let response = self.client(of)?.members(MembersRequest {}).await?.into_inner();
         let local = &self.local;
         lineage::check(&local.view(), of, response.lineage)?;
-        if response.cluster_id == local.identity.cluster_id && response.removed.contains(&local.id()) {
+        if response.cluster_id != local.identity.cluster_id {
+            return Ok(response);
+        }
+        if response.removed.contains(&local.id()) {
             // A removed member may never receive the log entry about its removal.
             local.removed.cancel();
+        }
+        if let Err(error) = version::check(response.version, local.settings.supported_version) {
+            // This member may never apply the entry that raised the version, since it rejects any message or snapshot
+            // that it can't read completely.
+            local.health.fail(Part::Store, &Halt::Store(error));
         }
         Ok(response)
     }
@@ -89,8 +100,8 @@ impl Backend for Peers {
         known.chain(asked.flatten()).boxed()
     }
 
-    fn flushed(&self) {
-        // If the queue is full, the driver notices the flush at its next tick.
-        let _ = self.context.events.try_send(Event::Flushed);
+    fn purge_log(&self) {
+        // If the queue is full, the driver checks the log at its next tick.
+        let _ = self.context.events.try_send(Event::Purge);
     }
 }

@@ -26,8 +26,8 @@ pub(crate) enum Event {
     Transfer(u64),
     /// This member is about to stop, and no longer takes over leadership.
     DeclineLeadership,
-    /// The store was flushed, so the log can delete more entries.
-    Flushed,
+    /// The store was flushed or has shrunk, so the log can delete more entries.
+    Purge,
     /// Requests the progress of the other members. Empty unless this is the leader.
     Followers(oneshot::Sender<ProgressResponse>),
     /// Requests a floor for a member that has lost its data. The sender is dropped if this member can't commit one.

@@ -1,0 +1,270 @@
+//! A real control plane of Kubernetes, whose nodes and pods are simulated by KWOK.
+//!
+//! Kubernetes has its default settings, except where a comment says why not. Latencies come from its audit log, because
+//! the buckets of its metrics begin at 5 ms.
+
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use http::Method;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use stentor_harness::process::free_port;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::account::Cpu;
+use crate::figures::{Figures, Unit};
+use crate::load::connection::{Connection, Endpoint, Protocol};
+use crate::load::latency::Latency;
+use crate::size::Size;
+use crate::target::Target;
+
+/// The variable that names the directory of `cargo xtask peers kwok`.
+pub(super) const PROGRAMS: &str = "STENTOR_TEST_KWOK";
+
+const NODES: &str = "/api/v1/nodes";
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+const PODS: &str = "/api/v1/namespaces/default/pods";
+/// Time between the deletions of two pods.
+const DELETION_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum wait for one object. The first deployment may have to wait for all others.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+/// A program of the control plane, which is killed when this is dropped.
+struct Component {
+    name: &'static str,
+    child: Child,
+}
+
+impl Drop for Component {
+    fn drop(&mut self) {
+        // Both fail only if the process has already ended.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+struct ControlPlane {
+    programs: PathBuf,
+    /// The working directory of the components, with their certificates, settings and output.
+    directory: PathBuf,
+    api_server: Endpoint,
+    /// The API server comes first.
+    components: Vec<Component>,
+}
+
+impl ControlPlane {
+    async fn start(target: &Target) -> Result<ControlPlane> {
+        let programs = std::env::var_os(PROGRAMS).with_context(|| format!("{PROGRAMS} is not set"))?;
+        let directory = target.certificates.as_ref().context("this row needs TLS")?.directory().to_owned();
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+        let api_server = Endpoint { address, ..target.endpoint().clone() };
+        let programs = fs::canonicalize(programs)?;
+        let mut plane = ControlPlane { programs, directory, api_server, components: Vec::new() };
+        plane.write_settings()?;
+
+        // With a compaction every minute instead of every five, the measured minute gets its share of that work.
+        let flags = format!(
+            "--etcd-servers=https://{store} --etcd-compaction-interval=1m \
+             --etcd-cafile=authority.crt --etcd-certfile=client.crt --etcd-keyfile=client.key \
+             --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port} \
+             --endpoint-reconciler-type=none --service-cluster-ip-range=10.96.0.0/12 \
+             --tls-cert-file=server.crt --tls-private-key-file=server.key --client-ca-file=authority.crt \
+             --service-account-key-file=server.crt --service-account-signing-key-file=server.key \
+             --service-account-issuer=bench --audit-policy-file=audit-policy --audit-log-path=-",
+            store = target.endpoint().address,
+            port = address.port(),
+        );
+        plane.spawn("kube-apiserver", &flags)?;
+        plane.until("/api/v1/namespaces/default", |_| true).await?;
+        // The default limits of 20 and 50 requests per second would set the pace, instead of the machine.
+        let flags = "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --kube-api-qps=500";
+        plane.spawn("kube-scheduler", flags)?;
+        // While all pods start at once, KWOK may be late with the leases of nodes.
+        plane.spawn("kube-controller-manager", &format!("{flags} --node-monitor-grace-period=1h"))?;
+        // Like a kubelet, KWOK renews a node's lease after a quarter of these 40 seconds.
+        let flags = "--kubeconfig=kubeconfig --config=stages.yaml --manage-all-nodes --cidr=10.0.0.0/16 \
+                     --node-lease-duration-seconds=40 --v=warn";
+        plane.spawn("kwok", flags)?;
+        plane.until("/api/v1/namespaces/default/serviceaccounts/default", |_| true).await?;
+        Ok(plane)
+    }
+
+    fn write_settings(&self) -> Result<()> {
+        let server = format!("https://{}", self.api_server.address);
+        let kubeconfig = json!({
+            "apiVersion": "v1", "kind": "Config", "current-context": "bench",
+            "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "bench"}}],
+            "clusters": [{"name": "bench", "cluster": {"server": server, "certificate-authority": "authority.crt"}}],
+            "users": [{"name": "bench", "user": {"client-certificate": "client.crt", "client-key": "client.key"}}],
+        });
+        let audit_policy = json!({
+            "apiVersion": "audit.k8s.io/v1", "kind": "Policy", "omitStages": ["RequestReceived"],
+            "rules": [{"level": "Metadata", "verbs": ["create", "update", "patch", "delete"]}],
+        });
+        fs::write(self.directory.join("kubeconfig"), kubeconfig.to_string())?;
+        fs::write(self.directory.join("audit-policy"), audit_policy.to_string())?;
+        fs::copy(self.programs.join("stages.yaml"), self.directory.join("stages.yaml"))?;
+        Ok(())
+    }
+
+    fn spawn(&mut self, name: &'static str, flags: &str) -> Result<()> {
+        let mut command = Command::new(self.programs.join(name));
+        // KWOK would also read settings from the user's home.
+        command.args(flags.split(' ')).current_dir(&self.directory).env_clear().env("HOME", &self.directory);
+        command.stdin(Stdio::null());
+        command.stdout(File::create(self.directory.join(format!("{name}.out")))?);
+        command.stderr(File::create(self.directory.join(format!("{name}.log")))?);
+        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
+        self.components.push(Component { name, child });
+        Ok(())
+    }
+
+    /// Polls an object until it exists and is as wanted.
+    async fn until(&mut self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<()> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let object = self.request(Method::GET, path, &Value::Null).await;
+            if object.as_ref().is_ok_and(&is_wanted) {
+                return Ok(());
+            }
+            for Component { name, child } in &mut self.components {
+                if let Some(status) = child.try_wait()? {
+                    let log = fs::read_to_string(self.directory.join(format!("{name}.log")))?;
+                    bail!("{name} has ended with {status}: {}", log.lines().last().unwrap_or_default());
+                }
+            }
+            ensure!(Instant::now() < deadline, "{path} is not ready after {PATIENCE:?}: {object:?}");
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    async fn request(&self, method: Method, path: &str, object: &Value) -> Result<Value> {
+        let connection = Connection::open(&self.api_server, Protocol::Json).await?;
+        connection.method(path)?.json(method, object).await.with_context(|| path.to_owned())
+    }
+
+    async fn add_nodes(&mut self, count: u32) -> Result<()> {
+        for number in 0..count {
+            let name = format!("node-{number}");
+            let resources = json!({"cpu": "32", "memory": "256Gi", "pods": "110"});
+            let node = json!({
+                "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
+                "status": {"capacity": resources, "allocatable": resources},
+            });
+            self.request(Method::POST, NODES, &node).await?;
+        }
+        for number in 0..count {
+            // A node is tainted until it is ready.
+            self.until(&format!("{NODES}/node-{number}"), |node| node["spec"]["taints"].is_null()).await?;
+        }
+        Ok(())
+    }
+
+    async fn add_deployments(&mut self, count: u32, replicas: u32) -> Result<()> {
+        for number in 0..count {
+            self.request(Method::POST, DEPLOYMENTS, &deployment(number, replicas)).await?;
+        }
+        self.until_available(count).await
+    }
+
+    /// Deletes pods at a fixed rate. Their deployments replace them.
+    async fn delete(&self, pods: &[Value]) -> Result<()> {
+        let mut due = Instant::now();
+        for pod in pods {
+            let name = pod["metadata"]["name"].as_str().context("a pod has no name")?;
+            self.request(Method::DELETE, &format!("{PODS}/{name}"), &json!({})).await?;
+            due += DELETION_INTERVAL;
+            sleep_until(due).await;
+        }
+        Ok(())
+    }
+
+    async fn until_available(&mut self, deployments: u32) -> Result<()> {
+        let is_available = |object: &Value| object["status"]["availableReplicas"] == object["spec"]["replicas"];
+        for number in 0..deployments {
+            self.until(&format!("{DEPLOYMENTS}/app-{number}"), is_available).await?;
+        }
+        Ok(())
+    }
+
+    fn api_server_cpu(&self) -> Result<Cpu> {
+        Cpu::of(self.components[0].child.id())
+    }
+}
+
+fn deployment(number: u32, replicas: u32) -> Value {
+    let name = format!("app-{number}");
+    let resources = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
+    let container = json!({"name": "app", "image": "app:1", "resources": resources});
+    json!({
+        "metadata": {"name": name},
+        "spec": {
+            "replicas": replicas,
+            "selector": {"matchLabels": {"app": name}},
+            "template": {
+                "metadata": {"labels": {"app": name}},
+                "spec": {"containers": [container], "terminationGracePeriodSeconds": 5},
+            },
+        },
+    })
+}
+
+/// Returns the latency of the writes that the API server has received in a period, and how many failed on its side.
+fn audited(log: &Path, period: &Range<Timestamp>) -> Result<(Latency, u64)> {
+    let mut latency = Latency::default();
+    let mut failed = 0;
+    for line in BufReader::new(File::open(log)?).lines() {
+        let event: Value = serde_json::from_str(&line?)?;
+        let time = |field| event[field].as_str().unwrap_or_default().parse::<Timestamp>();
+        let received = time("requestReceivedTimestamp")?;
+        if period.contains(&received) {
+            latency.record(0, time("stageTimestamp")?.duration_since(received).as_nanos().try_into()?);
+            failed += u64::from(event["responseStatus"]["code"].as_u64() >= Some(500));
+        }
+    }
+    Ok((latency, failed))
+}
+
+/// Starts all pods as fast as possible, and then replaces some of them at a fixed rate.
+pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
+    let nodes = size.pick(3, 100, 1_000);
+    let deployments = size.pick(2, 5, 50);
+    let replicas = size.or_tiny(100, 5);
+    // The load is steady once the first pods have been replaced.
+    let warm_up = size.or_tiny(75, 2);
+    let measured = size.pick(5, 100, 300);
+
+    let mut plane = ControlPlane::start(target).await?;
+    plane.add_nodes(nodes).await?;
+    let ((), starting) = target.measure(plane.add_deployments(deployments, replicas)).await?;
+    let list = plane.request(Method::GET, &format!("{PODS}?limit={}", warm_up + measured), &Value::Null).await?;
+    let pods = list["items"].as_array().and_then(|pods| pods.split_at_checked(warm_up));
+    let (first_pods, measured_pods) = pods.context("pods are missing")?;
+    plane.delete(first_pods).await?;
+    let start = Timestamp::now();
+    let api_server_before = plane.api_server_cpu()?;
+    let ((), used) = target.measure(plane.delete(measured_pods)).await?;
+    let api_server_cpu = plane.api_server_cpu()?.since(&api_server_before);
+    let period = start..Timestamp::now();
+    plane.until_available(deployments).await?;
+    let audit_log = plane.directory.join("kube-apiserver.out");
+    drop(plane);
+    let (latency, failed) = audited(&audit_log, &period)?;
+
+    let mut figures = Figures::default();
+    figures.push("server CPU per started pod", Unit::Micros, starting.per((deployments * replicas).into()));
+    figures.push("time to start all pods", Unit::Seconds, starting.elapsed.as_secs_f64());
+    figures.usage(&used);
+    figures.ratio("API server CPUs", api_server_cpu.as_secs_f64(), used.elapsed.as_secs_f64());
+    figures.push("writes per second", Unit::PerSecond, latency.count() as f64 / used.elapsed.as_secs_f64());
+    figures.percentiles("write", &latency);
+    figures.exactly("failed writes", failed, 0);
+    Ok(figures)
+}

@@ -1,0 +1,373 @@
+//! Keeps three members with a large store under load for hours, and checks that their use of resources and their
+//! latency level off.
+//!
+//! The load is that of chaos, with authentication. In addition, large values are overwritten at a constant rate, and
+//! visitors connect, log in, watch and leave. The members compact and take backups by the clock.
+//!
+//! A run has twelve rounds with one fault each. After a round, the checkers judge all its responses and events, which
+//! are then dropped. A round that fails doesn't end the run, as long as the cluster works.
+
+mod data;
+mod samples;
+mod users;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Error, Result, ensure};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use stentor_checks::log::Log;
+use stentor_checks::random::Random;
+use stentor_harness::auth;
+use stentor_harness::cluster::Cluster as _;
+use stentor_harness::network::Mode;
+use stentor_proto::etcdserverpb::{HashKvRequest, MoveLeaderRequest};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::faults::{self, Fault, FaultTarget, SLOW_LINK, Targets};
+use super::load::{self, Compaction, Settings, in_time};
+use super::testbed::{MEMBERS, Metrics, POLL_INTERVAL, Setup, TIMEOUT, Testbed};
+use super::{ending, unless_interrupted};
+use crate::client::Client;
+use crate::report::Report;
+use data::{Data, Values};
+use samples::Samples;
+
+/// A restart hides leaks, so only this member is ever restarted.
+const RESTARTED: usize = 2;
+/// Leads between the faults. Those that hit it are brief, so that it keeps its files instead of receiving a snapshot.
+const LEADER: usize = 0;
+const FOLLOWER: usize = 1;
+
+/// Long enough for an election.
+const BRIEF_FAULT: Duration = Duration::from_secs(4);
+
+/// Duration of a fault.
+#[derive(Clone, Copy)]
+enum Length {
+    Brief,
+    /// A tenth of a round, after which a member needs a snapshot.
+    Long,
+}
+
+/// The fault of a round.
+type Plan = (Fault, Targets, Length);
+
+const AS_USUAL: Targets = Targets { leader: LEADER, other: FOLLOWER };
+const RESTARTED_FOLLOWS: Targets = Targets { leader: LEADER, other: RESTARTED };
+const RESTARTED_LEADS: Targets = Targets { leader: RESTARTED, other: FOLLOWER };
+
+/// The quarters that are compared have the same faults.
+const COMPARED: [Plan; 3] = [
+    (Fault::Kill(FaultTarget::Leader), RESTARTED_LEADS, Length::Long),
+    (Fault::Isolate(FaultTarget::Leader), AS_USUAL, Length::Brief),
+    (Fault::Pause(FaultTarget::Other), AS_USUAL, Length::Long),
+];
+
+const QUARTERS: [[Plan; 3]; 4] = [
+    [
+        (Fault::Kill(FaultTarget::Other), RESTARTED_FOLLOWS, Length::Brief),
+        (Fault::OneWay(SLOW_LINK), AS_USUAL, Length::Long),
+        (Fault::DisconnectAll, AS_USUAL, Length::Brief),
+    ],
+    COMPARED,
+    [
+        (Fault::Stop, RESTARTED_LEADS, Length::Brief),
+        (Fault::OneWay(Mode::Held), AS_USUAL, Length::Long),
+        (Fault::Pause(FaultTarget::Leader), AS_USUAL, Length::Brief),
+    ],
+    COMPARED,
+];
+
+const ROUNDS: u32 = QUARTERS.as_flattened().len() as u32;
+
+const SETUP: Setup = Setup {
+    flags: &[
+        "--snapshot-retention=1",
+        "--watch-progress-notify-interval=1s",
+        // At the default cost, the visitors' logins alone would take half a core.
+        "--bcrypt-cost=4",
+    ],
+    has_tls: false,
+    open_files: None,
+    // The members use the real disk.
+    disk_size: "",
+};
+
+/// Situations that the members log. A run must reach each of them.
+const LOGGED: [(&str, &str); 3] = [
+    ("compactions", "automatic compaction started"),
+    ("backups", "saved a scheduled snapshot"),
+    ("snapshots received", "switched to the received store"),
+];
+
+/// Options of a run.
+#[derive(clap::Args, Debug)]
+pub struct Options {
+    /// Path of the server under test
+    #[arg(long)]
+    server: PathBuf,
+    /// Directory for the samples, their plot and the logs
+    #[arg(long)]
+    output: PathBuf,
+    /// Duration in minutes. Faults, compactions and backups keep their share of it
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(6..))]
+    minutes: u32,
+    /// Size of the current values
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(10..=4000))]
+    megabytes: u64,
+    /// Content of the values
+    #[arg(long, value_enum, default_value_t = Values::Incompressible)]
+    values: Values,
+    /// Seed of the load
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+}
+
+impl Options {
+    fn round(&self) -> Duration {
+        Duration::from_secs(60) * self.minutes / ROUNDS
+    }
+
+    /// Returns the retention of history. It must outlast a brief fault, which may delay all watchers.
+    fn retention(&self) -> Duration {
+        (self.round() / 5).max(4 * BRIEF_FAULT)
+    }
+
+    fn load(&self) -> Settings {
+        // Waiting for the last lease must not take up most of a short round.
+        let renewed_ttl = Settings::default().renewed_ttl.min(self.round().as_secs() as i64 / 6);
+        Settings { compaction: Compaction::ByClock(self.retention()), renewed_ttl }
+    }
+
+    fn token_ttl(&self) -> Duration {
+        Duration::from_secs(self.round().as_secs() / 2)
+    }
+
+    fn backup_interval(&self) -> Duration {
+        self.round() * ROUNDS / QUARTERS.len() as u32
+    }
+
+    /// Returns the flags that depend on the duration. In two hours, those for tokens and the log have their defaults.
+    fn flags(&self) -> [String; 5] {
+        [
+            format!("--auto-compaction-retention={}s", self.retention().as_secs()),
+            format!("--snapshot-interval={}s", self.backup_interval().as_secs()),
+            format!("--auth-token-ttl={}", self.token_ttl().as_secs()),
+            format!("--snapshot-count={}", 10_000 * u64::from(self.minutes) / 120),
+            format!("--snapshot-catchup-entries={}", 5_000 * u64::from(self.minutes) / 120),
+        ]
+    }
+}
+
+/// Runs the test, and prints its results. The output directory gets the samples and the logs even if it fails.
+///
+/// # Errors
+/// A checker has found a violation, the cluster hasn't recovered from a fault, or something hasn't levelled off.
+pub async fn run(options: &Options) -> Result<()> {
+    let directory = tempfile::tempdir().context("cannot create a directory")?;
+    let mut testbed = new_testbed(options, directory.path())?;
+    let samples = Arc::new(Samples::create(&options.output, &testbed)?);
+    let mut run = Run {
+        options,
+        testbed: &mut testbed,
+        data: Arc::new(Data::new(options.megabytes, options.values)),
+        samples: samples.clone(),
+        rng: StdRng::seed_from_u64(options.seed),
+        report: Report::default(),
+        failures: Vec::new(),
+    };
+    let ended = unless_interrupted(run.run()).await;
+    let Run { report, mut failures, .. } = run;
+    failures.extend(ended.err());
+    print!("{report}");
+    if !failures.is_empty() {
+        testbed.keep(directory.path());
+        println!("data: {}", directory.keep().display());
+    }
+    for (member, server) in testbed.members.iter().zip(&testbed.processes.servers) {
+        let copied = fs::copy(server.log_file(), options.output.join(format!("{}.log", member.name)));
+        failures.extend(copied.context("cannot copy a log").err());
+    }
+    failures.extend(samples.judge().err());
+    failures.extend(samples.plot().err());
+    println!("samples, plot and logs: {}", options.output.display());
+    let failures: Vec<_> = failures.iter().map(|failure| format!("{failure:#}")).collect();
+    ensure!(failures.is_empty(), "seed {}:\n{}", options.seed, failures.join("\n"));
+    Ok(())
+}
+
+fn new_testbed(options: &Options, directory: &Path) -> Result<Testbed> {
+    let server = options.server.clone();
+    let cluster = super::Options { server, seconds: 0, seed: options.seed, own_mounts: false, postgres: None };
+    let mut testbed = Testbed::new(&cluster, &SETUP, directory)?;
+    for server in &mut testbed.processes.servers {
+        server.flags.extend(options.flags());
+        server.flags.push(format!("--snapshot-dir={}", directory.join("backups").display()));
+    }
+    Ok(testbed)
+}
+
+struct Run<'a> {
+    options: &'a Options,
+    testbed: &'a mut Testbed,
+    data: Arc<Data>,
+    samples: Arc<Samples>,
+    rng: StdRng,
+    report: Report,
+    failures: Vec<Error>,
+}
+
+impl Run<'_> {
+    async fn run(&mut self) -> Result<()> {
+        self.testbed.start().await?;
+        let clients = self.clients();
+        self.data.fill(&clients[LEADER]).await.context("cannot fill the store")?;
+        auth::set_up(clients[LEADER].channel.clone()).await;
+        let mut logins = JoinSet::new();
+        for client in clients {
+            logins.spawn(users::stay_logged_in(client));
+        }
+        let mut log = self.read_store().await?;
+
+        let round = self.options.round();
+        let mut expiry = JoinSet::new();
+        let mut sampler = JoinSet::new();
+        sampler.spawn(self.samples.clone().take_every(round / 60));
+        let begun = Instant::now();
+        for (number, plan) in (0..ROUNDS).zip(QUARTERS.into_iter().flatten()) {
+            let name = format!("round {} of {ROUNDS} ({})", number + 1, plan.0.name());
+            println!("{:5.1} min: {name}", begun.elapsed().as_secs_f64() / 60.0);
+            self.samples.enter_quarter(1 + number as usize / COMPARED.len());
+            // This member never restarts, which would make it forget tokens too.
+            let endpoint = self.testbed.members[LEADER].endpoint.clone();
+            expiry.spawn(users::check_token_expires(endpoint, self.options.token_ttl()));
+            let ended = timeout(round + 5 * TIMEOUT, self.round(log, plan, begun + round * (number + 1))).await;
+            log = match ended.context("it hangs").and_then(|ended| ended).context(name) {
+                Ok(log) => log,
+                Err(failure) => {
+                    println!("FAILED: {failure:#}");
+                    self.failures.push(failure);
+                    self.testbed.processes.network().heal();
+                    self.read_store().await?
+                }
+            };
+        }
+        sampler.shutdown().await;
+
+        for expired in expiry.join_all().await {
+            expired?;
+            self.report.add("expired tokens", 1);
+        }
+        timeout(10 * TIMEOUT, self.check_members(&log)).await.context("the final checks hang")?
+    }
+
+    fn clients(&self) -> Vec<Client> {
+        self.testbed.members.iter().map(|member| member.client.clone()).collect()
+    }
+
+    /// Returns a log that begins with the current content of the store.
+    async fn read_store(&mut self) -> Result<Log> {
+        self.testbed.wait_until_healthy().await?;
+        let client = &self.testbed.members[LEADER].client;
+        let revision = client.revision().await?;
+        let pairs = data::read_all(client, revision).await.context("cannot read the store")?;
+        // Until all members have that revision, a watch could start before it.
+        self.testbed.wait_until_healthy().await?;
+        Ok(Log::with_pairs(revision, pairs))
+    }
+
+    /// Runs the load with one fault until `end`, and checks it. Returns the log with which the next round begins.
+    async fn round(&mut self, log: Log, (fault, targets, length): Plan, end: Instant) -> Result<Log> {
+        self.samples.set_processes(self.testbed);
+        let mut load = load::start_with(&[], &self.clients(), log, self.options.load(), self.rng.random());
+        let mut random = Random::new(self.rng.random());
+        let endpoints: Vec<_> = self.testbed.members.iter().map(|member| member.endpoint.clone()).collect();
+        for _ in 0..users::VISITORS {
+            load.watchers.spawn(users::visit(load.shared.clone(), endpoints.clone(), self.data.clone(), random.fork()));
+        }
+        let mut writer = JoinSet::new();
+        writer.spawn(self.data.clone().overwrite(load.shared.clone(), self.samples.clone(), random.fork()));
+
+        self.make_leader(targets.leader).await?;
+        sleep(self.options.round() / 20).await;
+        let lasts = match length {
+            Length::Brief => BRIEF_FAULT,
+            Length::Long => self.options.round() / 10,
+        };
+        faults::inject_at(self.testbed, &load, fault, targets, lasts, &mut self.rng).await?;
+        self.samples.set_processes(self.testbed);
+        let repaired = Instant::now();
+        self.testbed.wait_until_healthy().await?;
+        println!("{:11}all members respond {:.1?} after the fault", "", repaired.elapsed());
+        self.make_leader(LEADER).await?;
+        sleep_until(end).await;
+
+        load.stop_programs().await?;
+        writer.shutdown().await;
+        // A write without a response must not take effect in the next round.
+        for member in 0..MEMBERS {
+            load.shared.put_until_acknowledged(member, "/c").await?;
+        }
+        let shared = load.stop_watchers().await?;
+        let mut report = std::mem::take(&mut self.report);
+        // Sampling continues meanwhile.
+        let check = spawn_blocking(move || {
+            ending::load_effects(&shared).into_iter().for_each(|(name, count)| report.add(name, count as usize));
+            let checked = ending::check_observations(&shared, &mut report);
+            let log = &shared.lock().log;
+            (report, checked.map(|()| Log::with_pairs(log.revision, log.pairs().clone())))
+        });
+        let (report, log) = check.await?;
+        self.report = report;
+        log
+    }
+
+    async fn make_leader(&mut self, member: usize) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let leader = self.testbed.leader().await?;
+            if leader == member {
+                return Ok(());
+            }
+            ensure!(Instant::now() < deadline, "m{member} hasn't taken over from m{leader} within {TIMEOUT:?}");
+            if let Some(header) = self.testbed.processes.status(member).await.ok().and_then(|status| status.header) {
+                let mut maintenance = self.testbed.members[leader].client.maintenance.clone();
+                // The next iteration shows whether it has worked.
+                let _ = in_time(maintenance.move_leader(MoveLeaderRequest { target_id: header.member_id })).await;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks what the members contain and have logged in the end.
+    async fn check_members(&mut self, log: &Log) -> Result<()> {
+        for (name, message) in LOGGED {
+            self.report.add(name, self.testbed.logged(message)? as usize);
+        }
+        self.report.add("warnings in the logs", self.testbed.logged(r#""level":"warn""#)? as usize);
+        self.report.add("errors in the logs", self.testbed.logged(r#""level":"error""#)? as usize);
+        let mut hashes = Vec::new();
+        for (member, server) in self.testbed.members.iter().zip(&self.testbed.processes.servers) {
+            let name = &member.name;
+            let backup =
+                Metrics::fetch(&server.address()).await?.get("stentor_snapshot_last_success_timestamp_seconds");
+            let age = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64() - backup.unwrap_or_default();
+            ensure!(age < 2.0 * self.options.backup_interval().as_secs_f64(), "{name} has no backup for {age:.0} s");
+            let pairs = data::read_all(&member.client, log.revision).await.context(name.clone())?;
+            log.check_pairs(log.revision, &pairs).map_err(Error::msg).context(name.clone())?;
+            let hash = member.client.maintenance.clone().hash_kv(HashKvRequest::default()).await?;
+            hashes.push(hash.into_inner().hash);
+        }
+        ensure!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "HashKV differs: {hashes:?}");
+        ensure!(self.testbed.logged("internal error")? == 0, "a member has violated an invariant: see the logs");
+        LOGGED.iter().try_for_each(|(name, _)| {
+            ensure!(self.report.count(name) > 0, "never reached: {name}");
+            Ok(())
+        })
+    }
+}
