@@ -19,7 +19,8 @@ jobs:
     container:
       # The programs need the glibc that they are built with. The tests boot systemd and run containers.
       image: rust:1-bookworm
-      options: --privileged --init
+      # The kubelet needs controllers, which the container's own cgroup can't pass on.
+      options: --privileged --init --cgroupns host
     env:
       TARGET: ${{ matrix.target }}
       STENTOR_GIT_SHA: ${{ github.sha }}

@@ -5,9 +5,10 @@ set -euo pipefail
 
 apt-get update
 DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends \
-    curl debootstrap help2man iproute2 jq lintian openssh-client openssl postgresql procps prometheus python3 \
-    qemu-user-static runc strace systemd-container umoci
+    busybox-static containerd curl debootstrap help2man iproute2 iptables jq lintian openssh-client openssl postgresql \
+    procps prometheus python3 qemu-user-static runc strace systemd-container umoci
+# Later versions of Kubernetes phase out cgroup v1 and Debian's containerd 1.6.
 micromamba create --yes --quiet --channel conda-forge \
     --prefix "${XDG_CACHE_HOME:-$HOME/.cache}/stentor/release-tools" \
-    actionlint docker-compose kubernetes-client kubernetes-helm kubernetes-server lychee 'mdbook=0.5' \
-    rclone seaweedfs shellcheck
+    actionlint cni-plugins coredns docker-compose kubernetes-{client,node,server}=1.34 kubernetes-helm lychee \
+    'mdbook=0.5' rclone seaweedfs shellcheck

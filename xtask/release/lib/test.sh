@@ -37,7 +37,7 @@ poll() {
     shift
     until "$@" >"$output" 2>&1; do
         ((SECONDS < deadline)) || fail "gave up waiting for: $*"$'\n'"$(tail -n 20 "$output")"
-        sleep 0.1
+        sleep "${poll_seconds:-0.1}"
     done
 }
 
@@ -75,6 +75,13 @@ run_section() {
     eval "$commands"
 }
 
+# Unlike mounts and processes, the control groups that are listed in $tmp/cgroups would outlive the namespaces.
+clean_up() {
+    local group
+    [[ ! -e $tmp/cgroups ]] || while read -r group; do poll 60 find "$group" -type d -delete; done <"$tmp/cgroups"
+    [[ -n ${STENTOR_TEST_KEEP:-} ]] || rm -rf "$tmp"
+}
+
 repo=$(realpath "$(dirname "${BASH_SOURCE[0]}")/../../..")
 export repo PATH=$PATH:/usr/sbin:/sbin
 
@@ -83,7 +90,7 @@ if [[ -z ${STENTOR_TEST_TMP:-} ]]; then
     [[ -x ${STENTOR_TEST_SERVER:-} ]] || fail "set STENTOR_TEST_SERVER to the path of stentor"
     [[ -x ${STENTOR_TEST_CTL:-} ]] || fail "set STENTOR_TEST_CTL to the path of stentorctl"
     tmp=$(mktemp -d)
-    [[ -n ${STENTOR_TEST_KEEP:-} ]] || trap 'rm -rf "$tmp"' EXIT
+    trap clean_up EXIT
     mkdir "$tmp/bin"
     ln -s "$(realpath "$STENTOR_TEST_SERVER")" "$tmp/bin/stentor"
     ln -s "$(realpath "$STENTOR_TEST_CTL")" "$tmp/bin/stentorctl"
