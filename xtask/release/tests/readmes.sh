@@ -3,7 +3,7 @@
 #
 #     xtask/release/tests/readmes.sh [CRATE...]
 #
-# A project gets only what the `cargo add` lines of the README's `sh` blocks add; our crates come from this repository.
+# A project gets only what the `cargo add` lines of the README's `sh` blocks add; `../stentor` is this repository.
 # The builds need the registry, and share STENTOR_TEST_TARGET (by default target/readmes). They use the RocksDB of
 # `cargo xtask native` if there is one, unless STENTOR_TEST_STOCK is set.
 
@@ -34,11 +34,7 @@ build() {
         exit 1
     fi
     while read -ra words; do
-        if [[ -v directories[${words[2]}] ]]; then
-            cargo add --quiet --path "${directories[${words[2]}]}" "${words[@]:3}"
-        else
-            cargo add --quiet "${words[@]:2}"
-        fi
+        cargo add --quiet "${words[@]:2}"
     done < <(awk '/^```rust/ { exit } /^```/ { inside = /^```sh$/ } inside && /^cargo add /' "$readme" | sed 's/ --dev//')
     if [[ -f $crates/../.cargo/native.toml && -z ${STENTOR_TEST_STOCK:-} ]]; then
         config=(--config "$crates/../.cargo/native.toml")
@@ -53,6 +49,7 @@ if [[ -z ${STENTOR_TEST_TMP:-} ]]; then
     export STENTOR_TEST_TARGET=$CARGO_TARGET_DIR
     projects=$(mktemp -d)
     trap 'rm -rf "$projects"' EXIT
+    ln -s "$(dirname "$crates")" "$projects/stentor"
     for name in "${names[@]}"; do
         echo "[${SECONDS}s] building the example of $name"
         (
