@@ -12,9 +12,12 @@ use crate::{e2e, machine, postgresql};
 
 /// Tested packages from the lowest layer up, and excluded tests. `packages.go` has the same list.
 const PACKAGES: [(&str, &str); 4] = [
-    // This test ends with a watch from the compacted revision. etcd no longer has the previous value there, which
-    // Kubernetes reports as an error. Stentor still has it: see prev-kv-compacted in docs/reference/differences.md.
-    ("storage/etcd3", "^TestWatch$/^WatchFromZero$"),
+    // These expect a watch to fail after a compaction, whereas Stentor delivers all its events. For the first, see
+    // prev-kv-compacted in docs/reference/differences.md, and for the others watch-survives.
+    (
+        "storage/etcd3",
+        "^TestWatch$/^WatchFromZero$|^TestWatch$/^WatchResync$/^compact=0$/(legacy|sendInitialEvents=false),_RV=1$",
+    ),
     ("storage/storagebackend/factory", ""),
     ("storage/cacher", ""),
     ("registry/generic/registry", ""),

@@ -87,7 +87,9 @@ impl ControlPlane {
         let flags = "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --kube-api-qps=500";
         plane.spawn("kube-scheduler", flags)?;
         // While all pods start at once, KWOK may be late with the leases of nodes.
-        plane.spawn("kube-controller-manager", &format!("{flags} --node-monitor-grace-period=1h"))?;
+        // The default directory for plugins would be created in /usr.
+        let flags = format!("{flags} --node-monitor-grace-period=1h --flex-volume-plugin-dir=plugins");
+        plane.spawn("kube-controller-manager", &flags)?;
         // Like a kubelet, KWOK renews a node's lease after a quarter of these 40 seconds.
         let flags = "--kubeconfig=kubeconfig --config=stages.yaml --manage-all-nodes --cidr=10.0.0.0/16 \
                      --node-lease-duration-seconds=40 --v=warn";
