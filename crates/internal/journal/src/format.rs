@@ -66,7 +66,7 @@ pub struct Summary {
     /// True if it is a backup whose revisions must be bumped.
     #[prost(bool, tag = "3")]
     pub needs_bump: bool,
-    /// Its cluster version. Older members can't read it.
+    /// The snapshot's cluster version. A member that doesn't support this version refuses the snapshot.
     #[prost(uint32, tag = "4")]
     pub cluster_version: u32,
 }

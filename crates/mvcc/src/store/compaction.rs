@@ -288,7 +288,7 @@ impl<E: Extension> Store<E> {
         let mut compactor = self.compactor.lock();
         let view = self.view();
         let engine = view.state().engine.clone();
-        // With half, a rewrite writes at most two bytes for each one that it frees.
+        // At this limit, a rewrite writes at most two bytes for each byte that it frees.
         let limit = (view.logical_bytes() / 2).max(MIN_GARBAGE);
         if compactor.garbage > limit {
             // The result is too high if records name long users. What was deleted keeps that from causing rewrites.

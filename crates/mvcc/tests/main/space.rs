@@ -76,7 +76,7 @@ mod files {
         store.flush().unwrap();
         let delete = DeleteRangeRequest { key: "d".into(), range_end: "e".into(), ..Default::default() };
         store.delete_range(delete).unwrap();
-        // What is deleted at the compacted revision itself would be kept.
+        // A compaction keeps the values deleted at its own revision, so compact one revision later.
         store.put(PutRequest { key: "last".into(), ..Default::default() }).unwrap();
         store.compact(store.view().revision()).unwrap();
         store

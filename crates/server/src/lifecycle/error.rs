@@ -141,7 +141,7 @@ impl From<Halt> for Failure {
         match halt {
             Halt::Journal(error) => Failure::Journal(error),
             halt if halt.is_damage() => Failure::Damaged(halt),
-            // Not `Failed`, whose advice is to restart.
+            // `Failed` would advise a restart, which doesn't help here.
             halt if halt.is_too_new() => Failure::Member(StartError::Halted(halt)),
             halt => Failure::Failed(halt),
         }

@@ -31,9 +31,9 @@ const MIN_CLIENT_CONNECTIONS: u64 = 16;
 /// The part of the process's file descriptors that a server may use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DescriptorShare {
-    /// All, for a server that has the process to itself.
+    /// The whole limit, for a server that has the process to itself.
     All,
-    /// Half, so that clients can't take those that the rest of the program needs.
+    /// Half of the limit, which leaves the other half to the embedding program.
     #[default]
     Half,
     /// At most this many.

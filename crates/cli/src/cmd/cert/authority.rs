@@ -183,7 +183,7 @@ impl Authority {
         Ok(Issued { certificate, key: key.serialize_pem(), serial, expires })
     }
 
-    /// Returns a list of revoked certificates, with those of an earlier list and with `serials`.
+    /// Returns a signed revocation list that adds `serials` to the entries of `earlier`.
     pub(super) fn revoke(&self, earlier: Option<&str>, serials: &[Serial], now: SystemTime) -> Result<String, Error> {
         if self.expires <= now {
             return Err(Error::Expired);

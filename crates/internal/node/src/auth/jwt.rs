@@ -129,7 +129,7 @@ impl Jwt {
             return None;
         }
         if let Some(audience) = &self.audience {
-            // One name, or a list of them (RFC 7519, section 4.1.3).
+            // The claim is either one name or a list of names (RFC 7519, section 4.1.3).
             let named = claims.get("aud")?;
             let names = named.as_array().map_or(std::slice::from_ref(named), Vec::as_slice);
             if !names.iter().any(|name| name == audience) {

@@ -402,7 +402,7 @@ impl Engine for RocksDbEngine {
 
     fn uncompressed_history_bytes(&self) -> Result<u64, EngineError> {
         let history = self.family(Family::History)?;
-        // In this order, a flush in between makes the result too high instead of too low.
+        // Read the memtables first. In the other order, data that is flushed meanwhile would be missed.
         let unflushed = self.db.property_int_value_cf(history, CUR_SIZE_ALL_MEM_TABLES).map_err(engine_error)?;
         let tables = self.db.property_value_cf(history, AGGREGATED_TABLE_PROPERTIES).map_err(engine_error)?;
         let bytes = tables.as_deref().and_then(|list| list.split("; ").find_map(|p| p.strip_prefix("raw value size=")));

@@ -115,12 +115,12 @@ fn audited(path: &str) -> Option<&'static Method> {
     methods::find(path).filter(|method| method.audit != Audit::Never)
 }
 
-/// How a response depends on the sync of its call's line.
+/// Whether a response waits until the call's audit line is on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LineSync {
-    /// It doesn't wait.
+    /// The response doesn't wait.
     Skipped,
-    /// It waits, but is sent even if the disk fails.
+    /// The response waits, but is sent even if the disk fails.
     Awaited,
     /// The call succeeds only if its line is on disk.
     Required,

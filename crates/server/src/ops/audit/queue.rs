@@ -101,7 +101,7 @@ impl Backlog {
         self.held.update(entry.client, |held, ()| held + entry.room);
     }
 
-    /// Returns whether somebody waits for the thread.
+    /// Returns whether a call or a shutdown is waiting for the writer.
     fn is_urgent(&self) -> bool {
         self.is_closed || !self.waiting.waiters.is_empty()
     }
