@@ -59,8 +59,8 @@
 //!
 //! - **Logs** are [`tracing`] events, which go to the global subscriber. Install one: some problems, such as a nearly
 //!   full disk or a member that doesn't respond, show up there first.
-//! - **File descriptors:** each server takes at most half of those that the process may open, or
-//!   [as many as you say](ServerBuilder::max_open_files).
+//! - **File descriptors:** a server's clients can take all that the process may open, unless you
+//!   [set a limit](ServerBuilder::max_open_files).
 //! - **RocksDB** has background threads that all stores share. They stay idle after the last server has stopped.
 //! - **Panics** of a server's background tasks stop that server, and [`Server::stopped`] reports them.
 

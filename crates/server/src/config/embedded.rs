@@ -183,7 +183,6 @@ mod tests {
         let (config, warnings) = load(&[]).unwrap();
         assert!(config.node.is_in_memory && config.listen_client_urls.is_empty() && config.listen_peer_urls.is_empty());
         assert_eq!((texts(&config.node.advertise_client_urls), warnings), (vec![NOWHERE], vec![]));
-        assert_eq!(config.descriptors, DescriptorShare::Half);
     }
 
     #[test]

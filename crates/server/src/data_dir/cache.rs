@@ -119,9 +119,9 @@ mod tests {
         let raft = tempfile::tempdir().unwrap();
         let for_raft = |path: &Path| {
             DataDir::lock(path, &path.join(LOG))
-                .and_then(|directory| directory.open(false, Memory::of(0), DescriptorShare::Half))
+                .and_then(|directory| directory.open(false, Memory::of(0), DescriptorShare::All))
         };
-        Cache::lock(cache.path()).unwrap().open(Memory::of(0), DescriptorShare::Half).unwrap();
+        Cache::lock(cache.path()).unwrap().open(Memory::of(0), DescriptorShare::All).unwrap();
         for_raft(raft.path()).unwrap();
         let before = [&cache, &raft].map(|folder| files::names(folder.path()).unwrap());
 
@@ -145,13 +145,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let cache = Cache::lock(folder.path()).unwrap();
         assert!(matches!(Cache::lock(folder.path()), Err(DataDirError::InUse { .. })));
-        let storage = cache.open(Memory::of(0), DescriptorShare::Half).unwrap();
+        let storage = cache.open(Memory::of(0), DescriptorShare::All).unwrap();
         assert!(cache.is_open().unwrap());
         drop(storage);
         cache.note_damage(&Fault::StoreEmpty).unwrap();
-        assert!(cache.open(Memory::of(0), DescriptorShare::Half).err().unwrap().is_damage());
+        assert!(cache.open(Memory::of(0), DescriptorShare::All).err().unwrap().is_damage());
         cache.set_aside().unwrap();
-        cache.open(Memory::of(0), DescriptorShare::Half).unwrap();
+        cache.open(Memory::of(0), DescriptorShare::All).unwrap();
         assert!(aside::earlier(folder.path()).unwrap()[0].join(CACHE).join(DAMAGE).exists());
 
         (1..MAX_DAMAGED).for_each(|number| fs::create_dir(folder.path().join(format!("damaged.{number}"))).unwrap());

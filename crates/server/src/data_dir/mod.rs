@@ -214,7 +214,7 @@ impl DataDir {
         if file.damage.is_some() {
             return Ok(file.member);
         }
-        let stored = stores::open(&self.path, IfMissing::Fail, stores::options(Memory::of(0), DescriptorShare::Half))
+        let stored = stores::open(&self.path, IfMissing::Fail, stores::options(Memory::of(0), DescriptorShare::All))
             .ok()
             .and_then(|(engine, _)| Ownership::stored(&*engine).ok()?);
         Ok(match (file.member, stored) {
@@ -425,7 +425,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path, log: &Path) -> Result<Storage, DataDirError> {
-        DataDir::lock(path, log)?.open(false, Memory::of(0), DescriptorShare::Half)
+        DataDir::lock(path, log)?.open(false, Memory::of(0), DescriptorShare::All)
     }
 
     fn is_new(path: &Path) -> bool {
@@ -622,9 +622,9 @@ mod tests {
         let directory = DataDir::lock(folder.path(), &folder.path().join(LOG)).unwrap();
         let member = Ownership::new(&Identity { cluster_id: 1, member_id: 2, ..Identity::default() }, []);
         directory.record(member.clone()).unwrap();
-        assert!(directory.open(false, Memory::of(0), DescriptorShare::Half).err().unwrap().is_damage());
+        assert!(directory.open(false, Memory::of(0), DescriptorShare::All).err().unwrap().is_damage());
         assert_eq!(directory.ownership().unwrap(), Some(member));
-        directory.open(true, Memory::of(0), DescriptorShare::Half).unwrap();
+        directory.open(true, Memory::of(0), DescriptorShare::All).unwrap();
     }
 
     #[test]

@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     fn open(path: &Path) -> Result<(Arc<dyn Engine>, Stores), EngineError> {
-        super::open(path, IfMissing::Create, options(Memory::of(0), DescriptorShare::Half))
+        super::open(path, IfMissing::Create, options(Memory::of(0), DescriptorShare::All))
     }
 
     fn fill(engine: &Arc<dyn Engine>, index: u64) {

@@ -208,8 +208,8 @@ impl ServerBuilder {
         self
     }
 
-    /// Limits the file descriptors for the server's connections and files; by default to half of the limit of the
-    /// process. Set it if the process has several servers, or nothing else.
+    /// Limits the file descriptors for the server's connections and files; by default it may use all that the
+    /// process can open. Set it so that clients can't take those that the rest of your program needs.
     ///
     /// A server needs 328, and a lower number counts as that.
     pub fn max_open_files(mut self, count: u64) -> Self {

@@ -31,12 +31,10 @@ const MIN_CLIENT_CONNECTIONS: u64 = 16;
 /// The part of the process's file descriptors that a server may use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DescriptorShare {
-    /// The whole limit, for a server that has the process to itself.
-    All,
-    /// Half of the limit, which leaves the other half to the embedding program.
+    /// The whole limit.
     #[default]
-    Half,
-    /// At most this many.
+    All,
+    /// At most this many, which leaves the rest to the embedding program.
     AtMost(u64),
 }
 
@@ -47,12 +45,10 @@ impl DescriptorShare {
     }
 
     fn of(self, limit: u64) -> u64 {
-        let wanted = match self {
+        match self {
             DescriptorShare::All => limit,
-            DescriptorShare::Half => limit / 2,
-            DescriptorShare::AtMost(count) => count,
-        };
-        wanted.max(needed()).min(limit)
+            DescriptorShare::AtMost(count) => count.max(needed()).min(limit),
+        }
     }
 }
 
@@ -135,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_share_has_enough_to_serve_and_stays_within_the_limit() {
-        assert_eq!([4096, 400, 256].map(|limit| DescriptorShare::Half.of(limit)), [2048, 328, 256]);
+        assert_eq!(DescriptorShare::default().of(1024), 1024);
         assert_eq!([0, 500, 5000].map(|count| DescriptorShare::AtMost(count).of(1024)), [328, 500, 1024]);
     }
 

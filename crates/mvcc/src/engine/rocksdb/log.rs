@@ -14,8 +14,8 @@ use crate::engine::failure::Failure;
 /// Time for which an ENOSPC error counts as current: RocksDB retries every five seconds.
 const FULL_TIME: Duration = Duration::from_secs(10);
 
-/// Warnings that RocksDB gives for each table that it ingests. They need no action.
-const HARMLESS: [&str; 2] = ["Tail prefetch size", "opened without unique ID to verify"];
+/// Warnings that RocksDB gives for each table that it ingests, or moves down at startup. They need no action.
+const HARMLESS: [&str; 3] = ["Tail prefetch size", "opened without unique ID to verify", " from from_level-"];
 
 /// Errors of RocksDB's background work.
 #[derive(Default)]
