@@ -27,8 +27,6 @@ const LEASE_PROGRAMS: u64 = 3;
 const WATCHES: u64 = 6;
 /// Timeout for responses of a member.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum pause between requests of a program in milliseconds. Limits the size of the recorded history by time.
-const MAX_PAUSE_MS: u64 = 25;
 /// Number of recent revisions that are never compacted.
 const UNCOMPACTED_REVISIONS: i64 = 500;
 const COMPACT_EVERY: Duration = Duration::from_secs(7);
@@ -85,12 +83,14 @@ pub(super) struct Settings {
     pub(super) compaction: Compaction,
     /// TTL in seconds of the lease that is kept alive. The end of the load waits for it.
     pub(super) renewed_ttl: i64,
+    /// Maximum pause between requests of a program. Limits the size of the recorded history by time.
+    pub(super) max_pause_ms: u64,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
         // The TTL is longer than most faults.
-        Settings { compaction: Compaction::ByLoad, renewed_ttl: 20 }
+        Settings { compaction: Compaction::ByLoad, renewed_ttl: 20, max_pause_ms: 25 }
     }
 }
 
@@ -327,7 +327,7 @@ async fn program(shared: Arc<Shared>, number: u64, mut random: Random) -> Result
         };
         // The write may have taken effect even without a response.
         let _ = shared.perform(&shared.client(&mut random), at, &request).await;
-        sleep(random.millis(0, MAX_PAUSE_MS)).await;
+        sleep(random.millis(0, shared.settings.max_pause_ms)).await;
     }
     Ok(())
 }
