@@ -153,14 +153,15 @@ impl Options {
         self.round() * ROUNDS / QUARTERS.len() as u32
     }
 
-    /// Returns the flags that depend on the duration. In two hours, those for tokens and the log have their defaults.
+    /// Returns the flags that depend on the duration. In two hours, those for tokens and flushes have their defaults.
     fn flags(&self) -> [String; 5] {
         [
             format!("--auto-compaction-retention={}s", self.retention().as_secs()),
             format!("--snapshot-interval={}s", self.backup_interval().as_secs()),
             format!("--auth-token-ttl={}", self.token_ttl().as_secs()),
             format!("--snapshot-count={}", 10_000 * u64::from(self.minutes) / 120),
-            format!("--snapshot-catchup-entries={}", 5_000 * u64::from(self.minutes) / 120),
+            // A long fault must outlast these entries.
+            format!("--snapshot-catchup-entries={}", 1_250 * u64::from(self.minutes) / 120),
         ]
     }
 }
