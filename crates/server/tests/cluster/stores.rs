@@ -10,6 +10,7 @@ use stentor_harness::in_process::TestCluster;
 use stentor_mvcc::engine::{Engine, EngineError};
 use stentor_mvcc::{Commit, Observer};
 use stentor_node::Damage;
+use stentor_proto::etcdserverpb::CompactionRequest;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -49,6 +50,29 @@ async fn one_left_behind(bytes: usize, flags: &[&str]) -> (TestCluster, usize, u
 fn set_reachable(cluster: &TestCluster, number: usize, reachable: bool) {
     let others = cluster.others(number);
     cluster.network.set_reachable(number, &others, reachable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_keeps_the_entries_that_a_follower_lacks_although_the_store_is_smaller() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    cluster.is_in_memory = true;
+    for number in 1..=3 {
+        cluster.stop(number).await;
+        cluster.restart(number).await;
+    }
+    let leader = cluster.until_leader(&[1, 2, 3]).await;
+    let lagging = leader % 3 + 1;
+    let other = lagging % 3 + 1;
+    set_reachable(&cluster, lagging, false);
+    for _ in 0..8 {
+        let revision = cluster.put(leader, "k", &"v".repeat(1 << 20)).await.unwrap();
+        cluster.kv(leader).compact(CompactionRequest { revision, physical: true }).await.unwrap();
+    }
+    let has = cluster.member(lagging).node.view().applied().index;
+    let log_start = |number| cluster.member(number).node.leadership.log_start();
+    until(|| log_start(other) > has).await;
+    sleep(Duration::from_secs(60)).await;
+    assert!(log_start(leader) <= has);
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,6 +43,8 @@ pub struct TestCluster {
     pub received: Option<Arc<dyn Received>>,
     /// Highest cluster version that members support from their next start on, if it isn't that of this program.
     pub supported_versions: BTreeMap<usize, u32>,
+    /// Whether members run as if embedded in memory from their next start on. Their logs then have small segments.
+    pub is_in_memory: bool,
     /// The database with the journal; `None` for Raft.
     database: Option<Service>,
     /// Number of starts of members so far.
@@ -92,6 +94,7 @@ impl TestCluster {
             network,
             received: None,
             supported_versions,
+            is_in_memory: false,
             database,
             runs: 0,
             flags,
@@ -121,6 +124,7 @@ impl TestCluster {
         let flags = own.iter().map(String::as_str).chain(TIMES).chain(self.flags.iter().map(String::as_str));
         let mut setup =
             Setup::on_disks(self.disks(number).clone(), &flags.collect::<Vec<_>>()).with_seed(number as u64);
+        setup.config.node.is_in_memory |= self.is_in_memory;
         if let Some(version) = self.supported_versions.get(&number) {
             setup.config.node.supported_version = *version;
         }
