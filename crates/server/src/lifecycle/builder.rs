@@ -208,8 +208,8 @@ impl ServerBuilder {
         self
     }
 
-    /// Limits the file descriptors for the server's connections and files; by default it may use all that the
-    /// process can open. Set it so that clients can't take those that the rest of your program needs.
+    /// Limits the file descriptors for the server's connections and files. The default is the limit of the process.
+    /// Set a lower one to reserve descriptors for the rest of your program.
     ///
     /// A server needs 328, and a lower number counts as that.
     pub fn max_open_files(mut self, count: u64) -> Self {

@@ -34,7 +34,7 @@ pub enum DescriptorShare {
     /// The whole limit.
     #[default]
     All,
-    /// At most this many, which leaves the rest to the embedding program.
+    /// A fixed number of descriptors. The rest are left to the embedding program.
     AtMost(u64),
 }
 

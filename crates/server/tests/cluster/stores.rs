@@ -71,6 +71,7 @@ async fn a_leader_keeps_the_entries_that_a_follower_lacks_although_the_store_is_
     let has = cluster.member(lagging).node.view().applied().index;
     let log_start = |number| cluster.member(number).node.leadership.log_start();
     until(|| log_start(other) > has).await;
+    // Time is paused, so this lets the leader finish any purge without a real wait.
     sleep(Duration::from_secs(60)).await;
     assert!(log_start(leader) <= has);
 }

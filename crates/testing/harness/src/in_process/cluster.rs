@@ -43,7 +43,7 @@ pub struct TestCluster {
     pub received: Option<Arc<dyn Received>>,
     /// Highest cluster version that members support from their next start on, if it isn't that of this program.
     pub supported_versions: BTreeMap<usize, u32>,
-    /// Whether members run as if embedded in memory from their next start on. Their logs then have small segments.
+    /// Gives members the settings of an in-memory server, such as small log segments, when they next start.
     pub is_in_memory: bool,
     /// The database with the journal; `None` for Raft.
     database: Option<Service>,
