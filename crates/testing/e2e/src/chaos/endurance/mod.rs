@@ -141,7 +141,7 @@ impl Options {
     fn load(&self) -> Settings {
         // Waiting for the last lease must not take up most of a short round.
         let renewed_ttl = Settings::default().renewed_ttl.min(self.round().as_secs() as i64 / 6);
-        // These pauses leave half of two cores idle.
+        // These pauses leave nearly half of two cores idle.
         Settings { compaction: Compaction::ByClock(self.retention()), renewed_ttl, max_pause_ms: 150 }
     }
 
