@@ -59,7 +59,7 @@ const EVENTS: Shown =
 const CONTENTS: &[(&str, &str, Shown, &[Kind])] = &[
     ("kwok", "Kubernetes with 1,000 nodes", &[(Cpu, "server CPUs"), RSS], &[Cpu, Memory]),
     ("kwok", "Write to its API server", &[(Median, "write p50"), (P99, "write p99")], &[P99]),
-    ("kwok", "Starting one of 5,000 pods", &[(Cpu, "server CPU per started pod")], &[]),
+    ("kwok", "Starting one of 10,000 pods", &[(Cpu, "server CPU per started pod")], &[]),
     ("kubernetes", "Model of 5,000 nodes", &[(Cpu, "server CPUs"), RSS], &[]),
     ("kubernetes", "Write in that model", &[(Median, "write p50"), (P99, "write p99")], &[]),
     ("put-1", "Put, one client", PUTS, &[]),

@@ -237,7 +237,7 @@ fn audited(log: &Path, period: &Range<Timestamp>) -> Result<(Latency, u64)> {
 /// Starts all pods as fast as possible, and then replaces some of them at a fixed rate.
 pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     let nodes = size.pick(3, 100, 1_000);
-    let deployments = size.pick(2, 5, 50);
+    let deployments = size.pick(2, 5, 100);
     let replicas = size.or_tiny(100, 5);
     // The load is steady once the first pods have been replaced.
     let warm_up = size.or_tiny(75, 2);
