@@ -31,10 +31,10 @@ pub(super) const PROGRAMS: &str = "STENTOR_TEST_KWOK";
 const NODES: &str = "/api/v1/nodes";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const PODS: &str = "/api/v1/namespaces/default/pods";
-/// Time between the deletions of two pods.
-const DELETION_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between the deletions of two pods. Of 10,000 pods, each then lives for an hour and a half.
+const DELETION_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum wait for one object. The first deployment may have to wait for all others.
-const PATIENCE: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_secs(1_200);
 
 /// A program of the control plane, which is killed when this is dropped.
 struct Component {
@@ -180,12 +180,20 @@ impl ControlPlane {
     async fn delete(&self, pods: &[Value]) -> Result<()> {
         let mut due = Instant::now();
         for pod in pods {
-            let name = pod["metadata"]["name"].as_str().context("a pod has no name")?;
-            self.request(Method::DELETE, &format!("{PODS}/{name}"), &json!({})).await?;
+            self.request(Method::DELETE, &format!("{PODS}/{}", name_of(pod)?), &json!({})).await?;
             due += DELETION_INTERVAL;
             sleep_until(due).await;
         }
         Ok(())
+    }
+
+    /// Waits until KWOK has worked off its queue, which can take minutes after all pods have started.
+    ///
+    /// It works in order, so this deletes a pod, and waits until KWOK has removed it.
+    async fn catch_up(&mut self, pod: &Value) -> Result<()> {
+        self.delete(std::slice::from_ref(pod)).await?;
+        let list = format!("{PODS}?fieldSelector=metadata.name={}", name_of(pod)?);
+        self.until(&list, |list| list["items"] == json!([])).await
     }
 
     async fn until_available(&mut self, deployments: u32) -> Result<()> {
@@ -199,6 +207,10 @@ impl ControlPlane {
     fn api_server_cpu(&self) -> Result<Cpu> {
         Cpu::of(self.components[0].child.id())
     }
+}
+
+fn name_of(pod: &Value) -> Result<&str> {
+    pod["metadata"]["name"].as_str().context("a pod has no name")
 }
 
 fn deployment(number: u32, replicas: u32) -> Value {
@@ -218,20 +230,29 @@ fn deployment(number: u32, replicas: u32) -> Value {
     })
 }
 
-/// Returns the latency of the writes that the API server has received in a period, and how many failed on its side.
-fn audited(log: &Path, period: &Range<Timestamp>) -> Result<(Latency, u64)> {
-    let mut latency = Latency::default();
-    let mut failed = 0;
+/// The writes that the API server has received in a period.
+#[derive(Default)]
+struct Writes {
+    latency: Latency,
+    /// Those that failed on the side of the API server.
+    failed: u64,
+    /// Those that renewed a lease.
+    renewals: u32,
+}
+
+fn audited(log: &Path, period: &Range<Timestamp>) -> Result<Writes> {
+    let mut writes = Writes::default();
     for line in BufReader::new(File::open(log)?).lines() {
         let event: Value = serde_json::from_str(&line?)?;
         let time = |field| event[field].as_str().unwrap_or_default().parse::<Timestamp>();
         let received = time("requestReceivedTimestamp")?;
         if period.contains(&received) {
-            latency.record(0, time("stageTimestamp")?.duration_since(received).as_nanos().try_into()?);
-            failed += u64::from(event["responseStatus"]["code"].as_u64() >= Some(500));
+            writes.latency.record(0, time("stageTimestamp")?.duration_since(received).as_nanos().try_into()?);
+            writes.failed += u64::from(event["responseStatus"]["code"].as_u64() >= Some(500));
+            writes.renewals += u32::from(event["objectRef"]["resource"] == "leases");
         }
     }
-    Ok((latency, failed))
+    Ok(writes)
 }
 
 /// Starts all pods as fast as possible, and then replaces some of them at a fixed rate.
@@ -240,8 +261,8 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     let deployments = size.pick(2, 5, 100);
     let replicas = size.or_tiny(100, 5);
     // The load is steady once the first pods have been replaced.
-    let warm_up = size.or_tiny(75, 2);
-    let measured = size.pick(5, 100, 300);
+    let warm_up = size.or_tiny(40, 2);
+    let measured = size.pick(2, 40, 120);
 
     let mut plane = ControlPlane::start(target).await?;
     plane.add_nodes(nodes).await?;
@@ -249,7 +270,8 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     let list = plane.request(Method::GET, &format!("{PODS}?limit={}", warm_up + measured), &Value::Null).await?;
     let pods = list["items"].as_array().and_then(|pods| pods.split_at_checked(warm_up));
     let (first_pods, measured_pods) = pods.context("pods are missing")?;
-    plane.delete(first_pods).await?;
+    plane.catch_up(&first_pods[0]).await?;
+    plane.delete(&first_pods[1..]).await?;
     let start = Timestamp::now();
     let api_server_before = plane.api_server_cpu()?;
     let ((), used) = target.measure(plane.delete(measured_pods)).await?;
@@ -258,7 +280,7 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     plane.until_available(deployments).await?;
     let audit_log = plane.directory.join("kube-apiserver.out");
     drop(plane);
-    let (latency, failed) = audited(&audit_log, &period)?;
+    let Writes { latency, failed, renewals } = audited(&audit_log, &period)?;
 
     let mut figures = Figures::default();
     figures.push("server CPU per started pod", Unit::Micros, starting.per((deployments * replicas).into()));
@@ -266,6 +288,8 @@ pub(super) async fn run(target: &Target, size: Size) -> Result<Figures> {
     figures.usage(&used);
     figures.ratio("API server CPUs", api_server_cpu.as_secs_f64(), used.elapsed.as_secs_f64());
     figures.push("writes per second", Unit::PerSecond, latency.count() as f64 / used.elapsed.as_secs_f64());
+    // On a machine that keeps up, this is about a tenth of the number of nodes.
+    figures.push("lease renewals per second", Unit::PerSecond, f64::from(renewals) / used.elapsed.as_secs_f64());
     figures.percentiles("write", &latency);
     figures.exactly("failed writes", failed, 0);
     Ok(figures)

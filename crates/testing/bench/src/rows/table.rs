@@ -46,7 +46,7 @@ impl Row {
 
 #[rustfmt::skip]
 pub(crate) static ROWS: &[Row] = &[
-    row("kwok", "Kubernetes 1.34 starts 10,000 pods on 1,000 nodes of KWOK, and then replaces 5 pods a second",
+    row("kwok", "Kubernetes 1.34 starts 10,000 pods on 1,000 nodes of KWOK, and then replaces 2 pods a second",
         |t, s| Box::pin(kwok::run(t, s)), &[Goal("server CPUs", TimesAtMost(0.5))]).on(Setup::Kwok),
     quick("kubernetes", "A minute of a simulated API server with 5,000 nodes and 150,000 pods",
         |t, s| Box::pin(kubernetes::run(t, s)), &[Goal("server CPUs", TimesAtMost(0.35))]),
