@@ -112,7 +112,11 @@ impl ControlPlane {
         });
         fs::write(self.directory.join("kubeconfig"), kubeconfig.to_string())?;
         fs::write(self.directory.join("audit-policy"), audit_policy.to_string())?;
-        fs::copy(self.programs.join("stages.yaml"), self.directory.join("stages.yaml"))?;
+        // All nodes would report their status together, every ten minutes, and so disturb only one server's measurement.
+        // With this as the shortest delay, the reports are spread out, and come as often as those of a kubelet.
+        let stages = fs::read_to_string(self.programs.join("stages.yaml"))?;
+        let stages = stages.replace("durationMilliseconds: 600000", "durationMilliseconds: 1000");
+        fs::write(self.directory.join("stages.yaml"), stages)?;
         Ok(())
     }
 
