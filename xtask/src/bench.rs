@@ -13,8 +13,8 @@ pub(crate) const USAGE: &str = "quick|headline|kwok|postgres|full [--server PATH
        cargo xtask bench list|render
 
   quick     Measure the rows at small sizes, within three minutes
-  headline  Measure the rows of docs/reference/benchmarks.md: over 25 minutes
-  kwok      Measure that page's row with a real control plane of Kubernetes: 35 minutes. Needs micromamba
+  headline  Measure the rows of docs/reference/benchmarks.md: 40 minutes
+  kwok      Measure that page's row with a real control plane of Kubernetes: 30 minutes. Needs micromamba
   postgres  Measure the rows on PostgreSQL beside kine: 4 minutes
   full      Measure the named rows at full size, or all except kwok and those on PostgreSQL, which takes hours
   sweep     Raise one dimension of each ordinary operation at a time, and print the cells worst first

@@ -139,7 +139,8 @@ fn table<'a>(lines: impl IntoIterator<Item = &'a Line<'a>>, with_spread: bool) -
 /// Says where and when a run was measured, and lists its errors.
 fn describe(command: &str, run: &Run) -> String {
     let stolen = run.outcomes.iter().flat_map(|outcome| [&outcome.server, &outcome.peer]);
-    let stolen = stolen.filter_map(|figures| figures.find(STOLEN)?.spread).map(|[_, high]| high).fold(0.0, f64::max);
+    let highest = |figure: &Figure| figure.spread.map_or(figure.value, |[_, high]| high);
+    let stolen = stolen.filter_map(|figures| figures.find(STOLEN)).map(highest).fold(0.0, f64::max);
     let mut text = format!(
         "Measured with `{command}` on {}. The machine's host took at most {} % of the CPU time in any round.\n",
         run.origin,
