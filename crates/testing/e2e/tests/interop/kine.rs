@@ -1,10 +1,12 @@
-//! Runs the guide to migrating from kine.
+//! Runs the guide to migrating from kine, and uses kine with the Rust client.
 
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+use stentor_client::{KeyRange, Swap};
 use stentor_e2e::client::Client;
-use stentor_harness::process::{KINE_READY, Postgres, READY, Running, Server, free_port};
+use stentor_harness::process::{KINE_READY, Postgres, READY, Running, Server, TIMEOUT, free_port};
 use stentor_harness::programs;
 use stentor_harness::requests::{get, put, revision};
 use stentor_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -13,6 +15,7 @@ use stentor_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use stentor_proto::mvccpb::KeyValue;
+use tokio::time::timeout;
 
 use super::tool::Tool;
 
@@ -121,5 +124,40 @@ async fn the_guide_moves_keys_from_kine_with_their_revisions() -> Result<()> {
     record_compaction(&mut client).await?;
     let watch = Tool::new(programs::stentorctl(), &endpoint).run_with(&["watch", POD, &format!("--rev={last}")], "");
     assert!(watch.code != 0 && watch.err.contains("compacted"), "{watch:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_rust_client_reads_writes_and_follows_kine_across_a_restart() -> Result<()> {
+    let Some(kine) = programs::third_party_or_skip("STENTOR_TEST_KINE") else { return Ok(()) };
+    let Some(postgresql) = programs::postgresql_or_skip() else { return Ok(()) };
+    let postgres = Postgres::start(&postgresql, &[])?;
+    let mut server = Server::start_kine(&kine, &postgres.url(), &[])?;
+    let client = stentor_client::Client::connect([server.endpoint()]).await?.with_call_timeout(TIMEOUT);
+    let range = KeyRange::prefix("/app/");
+    let events = client.watch(range.clone()).await?.into_events();
+    let copy = client.reflect(range.clone()).start();
+
+    let Swap::Done(created) = client.create("/app/a", "1").await? else { bail!("the key exists") };
+    assert!(matches!(client.create("/app/a", "2").await?, Swap::Lost(Some(_))));
+    let Swap::Done(replaced) = client.replace("/app/a", "3", created).await? else { bail!("the key has changed") };
+    assert_eq!(client.get("/app/a").await?.context("no key")?.value(), "3");
+    let mut revisions = vec![created, replaced];
+    for key in ["/app/b", "/app/c"] {
+        revisions.push(client.put(key, "4").await?);
+    }
+    assert_eq!(client.list(range.clone()).page_entries(1).await?.pairs().len(), 3);
+
+    server.restart()?;
+    // A read is retried until the client has a new connection.
+    assert_eq!(client.count(range).await?, 3);
+    let Swap::Done(deleted) = client.delete_unchanged("/app/a", replaced).await? else { bail!("the key has changed") };
+    revisions.push(deleted);
+    let watched = events.take(revisions.len()).map_ok(|event| event.revision()).try_collect::<Vec<_>>();
+    assert_eq!(timeout(TIMEOUT, watched).await??, revisions);
+    timeout(TIMEOUT, copy.wait_for(deleted)).await??;
+    assert!(copy.len() == 2 && copy.get("/app/a").is_none());
+
+    client.delete("/app/b").await.expect_err("kine has only conditional deletes");
     Ok(())
 }
