@@ -184,7 +184,7 @@ fn parts(runs: &Runs) -> [String; 2] {
         format!("`{command}` ({}, {processors}, {})", origin.date, origin.peer.as_deref().unwrap_or_default())
     });
     let readme = format!(
-        "{}\nA ratio below 1 favours Stentor. The last row is the worst of [all results]({PAGE}).\nMeasured with {}.\n",
+        "{}\nA ratio below 1 favours Stentor. The last row is the worst of [these runs]({PAGE}).\nMeasured with {}.\n",
         table(chosen.chain([worst]), false),
         sources.collect::<Vec<_>>().join(" and "),
     );
