@@ -31,7 +31,7 @@ pub(super) const PROGRAMS: &str = "STENTOR_TEST_KWOK";
 const NODES: &str = "/api/v1/nodes";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const PODS: &str = "/api/v1/namespaces/default/pods";
-/// Time between the deletions of two pods. Of 10,000 pods, each then lives for an hour and a half.
+/// Time between the deletions of two pods. With 10,000 pods, the average lifetime is 83 minutes.
 const DELETION_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum wait for one object. The first deployment may have to wait for all others.
 const PATIENCE: Duration = Duration::from_secs(1_200);
@@ -112,10 +112,12 @@ impl ControlPlane {
         });
         fs::write(self.directory.join("kubeconfig"), kubeconfig.to_string())?;
         fs::write(self.directory.join("audit-policy"), audit_policy.to_string())?;
-        // All nodes would report their status together, every ten minutes, and so disturb only one server's measurement.
-        // With this as the shortest delay, the reports are spread out, and come as often as those of a kubelet.
+        // By default, all nodes report their status together every ten minutes. That burst could hit the measurement of
+        // one server and miss the other. Random delays of up to ten minutes spread the reports, at a kubelet's rate.
         let stages = fs::read_to_string(self.programs.join("stages.yaml"))?;
-        let stages = stages.replace("durationMilliseconds: 600000", "durationMilliseconds: 1000");
+        let shortest_delay = "durationMilliseconds: 600000";
+        ensure!(stages.contains(shortest_delay), "KWOK's stages.yaml no longer has `{shortest_delay}`");
+        let stages = stages.replace(shortest_delay, "durationMilliseconds: 1000");
         fs::write(self.directory.join("stages.yaml"), stages)?;
         Ok(())
     }
@@ -191,9 +193,9 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Waits until KWOK has worked off its queue, which can take minutes after all pods have started.
+    /// Waits until KWOK has cleared its backlog, which can take minutes after all pods have started.
     ///
-    /// It works in order, so this deletes a pod, and waits until KWOK has removed it.
+    /// Deletes `pod` as a marker: KWOK handles its queue in order, so the backlog is gone once the pod is.
     async fn catch_up(&mut self, pod: &Value) -> Result<()> {
         self.delete(std::slice::from_ref(pod)).await?;
         let list = format!("{PODS}?fieldSelector=metadata.name={}", name_of(pod)?);
@@ -238,9 +240,9 @@ fn deployment(number: u32, replicas: u32) -> Value {
 #[derive(Default)]
 struct Writes {
     latency: Latency,
-    /// Those that failed on the side of the API server.
+    /// Number of responses with a 5xx status.
     failed: u64,
-    /// Those that renewed a lease.
+    /// Number of lease renewals.
     renewals: u32,
 }
 
